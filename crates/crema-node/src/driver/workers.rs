@@ -7,6 +7,7 @@
 use crate::clock;
 use crate::driver::{Input, Inputs};
 use crate::net::log_limit::LogLimit;
+use crate::resident::CLAIMS;
 use crema_core::MonoTime;
 use crema_core::script_job::{Answer, Engine, Job, Question, Shards, Stop, StopSignal};
 use crema_shard::JobId;
@@ -26,6 +27,9 @@ const STACK_BYTES: usize = 16 * 1024 * 1024;
 pub(super) const EXTRA_THREAD_DELAY: Duration = Duration::from_millis(2);
 /// An idle thread ends after this time, and frees its interpreter.
 const IDLE: Duration = Duration::from_secs(30);
+
+/// An uploaded script needs so many further copies of its request: in Lua, in the write set, and in its effects.
+const UPLOAD_COPIES: u64 = 3;
 
 /// A job that waits for an answer looks at its stop signal after this time.
 const STOP_CHECK: Duration = Duration::from_millis(20);
@@ -180,7 +184,11 @@ impl Shared {
                 reported: Cell::default(),
                 step: step.clone(),
             });
+            // Only the node of its client has claimed memory for it so far.
+            let is_large = job.uploaded_bytes() > CLAIMS.large_bytes() && job.runs_scripts();
+            let claim = is_large.then(|| CLAIMS.wait_for(UPLOAD_COPIES * job.uploaded_bytes()));
             let result = catch_unwind(AssertUnwindSafe(|| job.run(engine.as_mut(), host))).ok();
+            drop(claim);
             if result.is_none() {
                 tracing::error!(shard = %id.shard, "a script caused a panic and changed nothing: please report this bug");
                 engine = (self.new_engine)();

@@ -12,12 +12,16 @@ use tokio::time::Instant;
 
 /// Between two steps, while memory is not urgent.
 const PAUSE: Duration = Duration::from_millis(1);
-/// Close to the promised memory, steps keep the thread for so long. Otherwise writes would make holes faster than it closes them.
-const TIGHT_TURN: Duration = Duration::from_millis(5);
+/// With less room than these bytes below the promised memory, steps keep the thread for so long. Otherwise the writes of
+/// other nodes would make holes faster than it closes them.
+const TURNS: [(u64, Duration); 2] =
+    [(BURST_BYTES / 3, Duration::from_millis(25)), (BURST_BYTES / 2, Duration::from_millis(5))];
 /// Between two checks of a node that one burst can take to its promised memory.
 const SHORT_INTERVAL: Duration = Duration::from_millis(20);
 /// Unless the waste grows, a compaction is followed by so many times its duration without one.
 const REST: u32 = 20;
+/// The same close to the promised memory. There, what a compaction has left is mostly the holes of the writes beside it.
+const TIGHT_REST: u32 = 2;
 /// Without a limit, less data counts as this much.
 const LEAST_SCALE: u64 = 256 << 20;
 /// So a node that has become idle returns the memory of its last requests.
@@ -57,6 +61,10 @@ fn is_tight() -> bool {
     CLAIMS.limit().is_some() && !CLAIMS.fits(BURST_BYTES / 2)
 }
 
+fn turn() -> Duration {
+    TURNS.into_iter().find(|(room, _)| !CLAIMS.fits(*room)).map_or(Duration::ZERO, |(_, turn)| turn)
+}
+
 async fn next_check() {
     let interval = match CLAIMS.limit() {
         None => RETURN_PERIOD,
@@ -71,20 +79,22 @@ async fn next_check() {
 struct Left {
     data: u64,
     waste: u64,
-    rests_until: Instant,
+    ended: Instant,
+    took: Duration,
 }
 
 impl Left {
     fn is_due(&mut self, measure: Measure, now: Instant) -> bool {
         self.waste = self.waste.min(measure.waste);
         let has_grown = measure.waste > self.waste + measure.scale / 16;
-        measure.is_wasteful() && (has_grown || measure.data != self.data && now >= self.rests_until)
+        let rests_until = self.ended + self.took * if measure.is_tight { TIGHT_REST } else { REST };
+        measure.is_wasteful() && (has_grown || measure.data != self.data && now >= rests_until)
     }
 }
 
 /// Must run on the core thread. It ends if the system does not report resident memory.
 pub(super) async fn compact_when_wasteful(client: Client, front: Arc<FrontConfig>) -> Option<()> {
-    let mut left = Left { data: 0, waste: 0, rests_until: Instant::now() };
+    let mut left = Left { data: 0, waste: 0, ended: Instant::now(), took: Duration::ZERO };
     let mut returned = Instant::now();
     loop {
         next_check().await;
@@ -102,32 +112,35 @@ pub(super) async fn compact_when_wasteful(client: Client, front: Arc<FrontConfig
             front.stats.data.compactions.fetch_add(1, Relaxed);
             // Keys that were removed meanwhile have left new holes.
             let waste = after.waste.saturating_sub(before.data.saturating_sub(after.data));
-            left = Left { data: after.data, waste, rests_until: Instant::now() + took * REST };
+            left = Left { data: after.data, waste, ended: Instant::now(), took };
         }
     }
 }
 
 async fn compact(client: &Client, front: &FrontConfig) {
+    let mut turn_ends = Instant::now() + turn();
     for mut pass in CompactionPass::all() {
         // Another thread must free a replica that is removed meanwhile.
         let replicas = Vec::from_iter(client.view().own_replicas().map(Arc::downgrade));
         let limit = front.node_memory();
         let is_urgent = limit > 0
             && resident::bytes().is_some_and(|resident| resident + CLAIMS.recent() > limit + BASE - limit / 4);
-        let (turn, mut began) = (if is_tight() { TIGHT_TURN } else { Duration::ZERO }, Instant::now());
         for replica in replicas {
             while replica.upgrade().is_some_and(|replica| pass.step(&replica.table())) {
                 match is_urgent {
-                    true if began.elapsed() < turn => continue,
+                    true if Instant::now() < turn_ends => continue,
                     true => tokio::task::yield_now().await,
                     false => tokio::time::sleep(PAUSE).await,
                 }
-                began = Instant::now();
+                turn_ends = Instant::now() + turn();
             }
         }
         drop(pass);
         return_free_pages();
-        tokio::task::yield_now().await;
+        if Instant::now() >= turn_ends {
+            tokio::task::yield_now().await;
+            turn_ends = Instant::now() + turn();
+        }
     }
 }
 
@@ -143,11 +156,13 @@ mod tests {
     #[test]
     fn waste_that_compaction_cannot_remove_costs_little_time() {
         let (start, rest) = (Instant::now(), Duration::from_secs(10));
-        let mut left = Left { data: 100, waste: 40, rests_until: start + rest };
+        let mut left = Left { data: 100, waste: 40, ended: start, took: rest / REST };
         let mut is_due = |data, waste, now| left.is_due(Measure { data, waste, scale: 256, is_tight: false }, now);
         assert!(!is_due(90, 50, start) && is_due(90, 57, start), "during the rest, it must grow");
         assert!(!is_due(100, 50, start + rest) && is_due(90, 50, start + rest), "afterwards, the data must change");
         assert!(!is_due(90, 32, start + rest), "an eighth is usual");
         assert!(is_due(90, 50, start), "it grows from its lowest value");
+        let tight = Measure { data: 90, waste: 32, scale: 256, is_tight: true };
+        assert!(!left.is_due(tight, start) && left.is_due(tight, start + rest / 10), "near the promise, it rests less");
     }
 }
