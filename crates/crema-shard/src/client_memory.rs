@@ -17,7 +17,10 @@
 //!
 //! All types are thread-safe. The shell decides when to disconnect a client.
 
+mod gathering;
+
 use crema_core::limits::{MAX_REPLY_BYTES, MAX_REQUEST_BYTES, PLAIN_REQUEST_BYTES};
+use gathering::{Gathering, Stake};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
@@ -49,6 +52,7 @@ pub struct ClientMemory {
     refused: AtomicU64,
     /// The part of `used` that waiting messages take.
     messages: AtomicU64,
+    gathering: Gathering,
 }
 
 impl ClientMemory {
@@ -61,6 +65,7 @@ impl ClientMemory {
             large: AtomicU64::new(0),
             refused: AtomicU64::new(0),
             messages: AtomicU64::new(0),
+            gathering: Gathering::default(),
         })
     }
 
@@ -266,7 +271,7 @@ impl Account {
     fn grant(self: &Arc<Self>, bytes: u64) -> Grant {
         self.reserved.fetch_add(bytes, Ordering::Relaxed);
         self.update_large_count();
-        Grant { account: self.clone(), bytes }
+        Grant { account: self.clone(), bytes, stake: Stake::default() }
     }
 
     fn update_large_count(&self) {
@@ -292,6 +297,7 @@ impl Drop for Account {
 pub struct Grant {
     account: Arc<Account>,
     bytes: u64,
+    stake: Stake,
 }
 
 impl Grant {
@@ -303,11 +309,13 @@ impl Grant {
     /// Takes over another grant of the same account.
     pub(crate) fn add(&mut self, mut other: Grant) {
         self.bytes += std::mem::take(&mut other.bytes);
+        self.stake.add(std::mem::take(&mut other.stake));
     }
 }
 
 impl Drop for Grant {
     fn drop(&mut self) {
+        self.account.memory.gathering.release(self.stake);
         if self.bytes == 0 {
             return;
         }

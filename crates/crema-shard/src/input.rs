@@ -179,6 +179,10 @@ pub struct Token(pub u64);
 impl Token {
     /// The host sets this bit in the tokens of parts. Callers must not.
     pub const OF_HOST: u64 = 1 << 63;
+
+    pub(crate) fn is_of_part(self) -> bool {
+        self.0 & Token::OF_HOST != 0
+    }
 }
 
 /// How old the state behind a read may be.

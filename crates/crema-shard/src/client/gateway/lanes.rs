@@ -298,15 +298,19 @@ impl Lanes {
         if lane.open.reads > lane.open.large_reads {
             return self.waiting_for_memory.push_back(id);
         }
-        if account.as_ref().is_some_and(|account| u64::from(needs) > account.memory().limit()) {
-            // The reply can never fit.
-            lane.needs = None;
-            return self.end_held(flows, id, (ClientResult::Reply(Reply::Error(OpError::ReplyTooLarge)), None), done);
-        }
-        let mut grant = account.as_ref().and_then(|account| account.reserve(needs.into()));
-        if account.is_some() && grant.is_none() {
-            return self.waiting_for_memory.push_back(id);
-        }
+        let reserve = |account: &Arc<Account>, lane: &Lane| match u64::from(needs) {
+            bytes if bytes > account.memory().limit() => Err(OpError::ReplyTooLarge),
+            bytes if lane.held.front().is_some_and(|read| read.token.is_of_part()) => account.reserve_part(bytes),
+            bytes => Ok(account.reserve(bytes)),
+        };
+        let mut grant = match account.as_ref().map(|account| reserve(account, lane)).transpose() {
+            Ok(Some(None)) => return self.waiting_for_memory.push_back(id),
+            Ok(grant) => grant.flatten(),
+            Err(error) => {
+                lane.needs = None;
+                return self.end_held(flows, id, (ClientResult::Reply(Reply::Error(error)), None), done);
+            }
+        };
         lane.needs = None;
         // The next replies probably have the same size. Reserves memory for them within a fair share.
         while lane.held.front().is_some_and(|next| !next.write)
@@ -315,7 +319,7 @@ impl Lanes {
             lane.open.admit(flows, ShardRequest { room: needs, ..read }, grant.take());
             let is_fair =
                 |account: &&Arc<Account>| account.bytes() + u64::from(needs) <= account.memory().fair_share() / 2;
-            grant = account.as_ref().filter(is_fair).and_then(|account| account.reserve(needs.into()));
+            grant = account.as_ref().filter(is_fair).and_then(|account| reserve(account, lane).ok()?);
             if grant.is_none() {
                 break;
             }

@@ -66,7 +66,10 @@ impl LongRead {
                 return Err(OpError::ReplyTooLarge);
             }
             let room = (needs + needs / SPARE_PARTS).min(most / 2).max(needs);
-            self.grant = account.and_then(|account| account.reserve_large(room));
+            self.grant = match account {
+                Some(account) if request.token.is_of_part() => account.reserve_part(room)?,
+                _ => account.and_then(|account| account.reserve_large(room)),
+            };
             if account.is_some() && self.grant.is_none() {
                 return Ok(None);
             }

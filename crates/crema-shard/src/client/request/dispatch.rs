@@ -205,7 +205,7 @@ impl Dispatcher {
             match part {
                 Some(part) => self.take_result(part, done, &account),
                 // Its connection has closed since.
-                None if done.token.0 & Token::OF_HOST != 0 => {}
+                None if done.token.is_of_part() => {}
                 None => completions.push(done),
             }
         }

@@ -36,7 +36,9 @@ impl Lanes {
             self.send_cleanup(flows, shard.into(), ops, now);
         }
         self.long.retain(|id| self.all.get(id).is_some_and(|lane| lane.long.is_some()));
-        for id in self.long.clone() {
+        let mut by_deadline = Vec::from_iter(self.long.iter().copied());
+        by_deadline.sort_by_cached_key(|id| Some(self.all.get(id)?.held.front()?.deadline));
+        for id in by_deadline {
             let account = self.account(id.0).cloned();
             let first = self.all.get_mut(&id).filter(|lane| lane.open.reads == 0).and_then(Lane::long_mut);
             let Some((Long::Read(read), request)) = first else { continue };
