@@ -16,7 +16,7 @@ mod messages;
 mod relaxed;
 pub mod request;
 mod routes;
-mod upload_reports;
+pub(crate) mod upload_reports;
 
 use crate::client_memory::Account;
 use crate::context::Context;

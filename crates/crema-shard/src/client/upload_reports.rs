@@ -3,8 +3,8 @@
 use super::gateway::{KnownUploads, is_huge};
 use crate::context::Context;
 use crate::message::{Control, HELD_AT_ONCE};
-use crema_core::MonoTime;
 use crema_core::version::UPLOAD_REPORT_VERSION;
+use crema_core::{MonoTime, UploadProgress};
 use std::collections::BTreeMap;
 
 /// Reports the huge uploads of the shards that this node leads. Call this with each tick.
@@ -17,6 +17,22 @@ pub(super) fn exchange(cx: &mut Context, now: MonoTime) -> KnownUploads {
         cx.huge_uploads.reported(node, own.clone(), now);
         cx.control_to_all(&Control::Uploads(own));
     }
+    let needs_reports = may_report
+        && cx
+            .state
+            .as_ref()
+            .is_some_and(|state| state.shards.first().is_some_and(|shard| shard.replicas.len() < state.nodes.len()));
+    KnownUploads { all: known(cx, now), max_memory, needs_reports }
+}
+
+/// Bytes of the huge uploads beside the largest one. They are mostly bids, which leave soon.
+pub(crate) fn rival_bytes(cx: &Context, now: MonoTime) -> u64 {
+    let sizes = known(cx, now).into_iter().map(|upload| upload.total);
+    let huge = sizes.filter(|bytes| is_huge(*bytes, cx.replicas.max_memory()));
+    huge.clone().fold(0, u64::saturating_add) - huge.max().unwrap_or(0)
+}
+
+fn known(cx: &Context, now: MonoTime) -> Vec<UploadProgress> {
     let here = cx.replicas.awake().filter_map(|replica| replica.group().data()).flat_map(|data| data.uploads());
     let mut by_id = BTreeMap::new();
     for upload in here.chain(cx.huge_uploads.all(now)) {
@@ -24,10 +40,5 @@ pub(super) fn exchange(cx: &mut Context, now: MonoTime) -> KnownUploads {
         let known = by_id.entry((upload.id, upload.total)).or_insert(upload);
         known.arrived = known.arrived.max(upload.arrived);
     }
-    let needs_reports = may_report
-        && cx
-            .state
-            .as_ref()
-            .is_some_and(|state| state.shards.first().is_some_and(|shard| shard.replicas.len() < state.nodes.len()));
-    KnownUploads { all: by_id.into_values().collect(), max_memory, needs_reports }
+    by_id.into_values().collect()
 }

@@ -22,6 +22,8 @@ const GROWTH_PARTS: u64 = 16;
 const LAST_PARTS: u64 = 64;
 /// Scripts that empty a full node may exceed its memory for data by this part.
 const OVERDRAFT_PARTS: u64 = 8;
+/// A write of up to this part of the memory waits for rival uploads to leave. A larger one is a rival itself.
+const PATIENT_PARTS: u64 = 12;
 /// Ages that differ by less than the time of two reports count as equal.
 const AGE_SLACK_MS: u64 = 200;
 
@@ -57,11 +59,12 @@ impl Budget {
 }
 
 /// The budget of each data shard. `memory_of` returns the `max_memory` of a node, and the usable part of it, of
-/// [`WHOLE_SHARE`].
+/// [`WHOLE_SHARE`]. `rival_bytes` of the usage are huge uploads that leave soon.
 pub fn budgets(
     state: &MetaState,
     memory_of: impl Fn(NodeId) -> (u64, u8),
     usage_of: impl Fn(ShardId) -> Usage,
+    rival_bytes: u64,
 ) -> Vec<Budget> {
     let mut held: BTreeMap<NodeId, (Vec<usize>, Vec<Usage>)> = BTreeMap::new();
     for (i, s) in state.shards.iter().enumerate() {
@@ -77,7 +80,10 @@ pub fn budgets(
             continue;
         }
         let (whole, part) = (data_limit(limit), u64::from(share.clamp(1, WHOLE_SHARE)));
-        for (i, budget) in shards.into_iter().zip(divide(whole / u64::from(WHOLE_SHARE) * part, whole, &usage)) {
+        let total = whole / u64::from(WHOLE_SHARE) * part;
+        let least_headroom = headroom(total, &usage, rival_bytes).min(whole / PATIENT_PARTS);
+        for (i, mut budget) in shards.into_iter().zip(divide(total, whole, &usage)) {
+            budget.headroom = budget.headroom.max(least_headroom);
             budgets[i] = if budgets[i].bytes == 0 { budget } else { budgets[i].within(budget) };
         }
     }
@@ -128,12 +134,18 @@ fn divide(total: u64, whole: u64, shards: &[Usage]) -> Vec<Budget> {
             take(&mut shares, &mut over, all);
         }
     }
-    let headroom = (total - total / LAST_PARTS).saturating_sub(fixed);
+    let headroom = headroom(total, shards, 0);
     let overdraft = whole.saturating_add(whole / OVERDRAFT_PARTS).saturating_sub(used);
     // 0 would mean no limit.
     let budget =
         |(share, usage): (u64, _)| Budget { bytes: share.max(1), headroom, overdraft, min_age_ms: min_age_ms(usage) };
     shares.into_iter().zip(shards).map(budget).collect()
+}
+
+/// What one write can get, after so many of the fixed bytes have left.
+fn headroom(total: u64, shards: &[Usage], leaving: u64) -> u64 {
+    let fixed = sum(shards.iter().map(|usage| usage.fixed));
+    (total - total / LAST_PARTS).saturating_sub(fixed.saturating_sub(leaving))
 }
 
 /// Returns a function from bytes to an age: shards with victims of this age or more can evict so many bytes together.
@@ -287,12 +299,23 @@ mod tests {
     }
 
     #[test]
+    fn rival_uploads_take_the_headroom_only_from_huge_writes() {
+        let members = [(NodeId(1), Incarnation(1), NodeAddrs::default())];
+        let state = MetaState::bootstrap(ClusterUuid(1), "c".into(), 5, WallTime(1), &members, 3, 1);
+        let headroom = |fixed: u64, rival_bytes| {
+            budgets(&state, |_| (TOTAL, WHOLE_SHARE), |_| Usage { fixed, ..Usage::default() }, rival_bytes)[0].headroom
+        };
+        assert_eq!([headroom(TOTAL / 4, 0), headroom(TOTAL / 4, TOTAL / 2)], [0, TOTAL / 16]);
+        assert_eq!(headroom(TOTAL / 2, TOTAL / 2), 0, "keys fill the node without them");
+    }
+
+    #[test]
     fn the_budget_is_the_smallest_share_of_its_nodes() {
         let members: Vec<_> = (1..=4).map(|n| (NodeId(n), Incarnation(n.into()), NodeAddrs::default())).collect();
         let mut state = MetaState::bootstrap(ClusterUuid(1), "c".into(), 5, WallTime(1), &members, 8, 3);
         let budgets = |state: &MetaState, share: fn(NodeId) -> u8, need: &dyn Fn(ShardId) -> Need| -> Vec<u64> {
             let memory_of = |node| (state.nodes[&node].max_memory, share(node));
-            budgets(state, memory_of, |shard| need(shard).into()).into_iter().map(|budget| budget.bytes).collect()
+            budgets(state, memory_of, |shard| need(shard).into(), 0).into_iter().map(|budget| budget.bytes).collect()
         };
         let none = &|_| Need::default();
         assert_eq!(budgets(&state, |_| WHOLE_SHARE, none), [0; 8], "no node has a limit");

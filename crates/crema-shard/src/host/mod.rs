@@ -346,6 +346,8 @@ impl Host {
         let Some(state) = cx.state.as_ref().filter(|state| cx.replicas.has_had_limit(state, cx.config.memory)) else {
             return;
         };
+        let rival_bytes = crate::client::upload_reports::rival_bytes(cx, now.mono);
+        cx.replicas.hear_rivals(rival_bytes, now.mono);
         let groups = cx.replicas.divide_memory(state, now, &mut cx.out);
         match state.cluster_version {
             _ if groups.is_empty() => {}

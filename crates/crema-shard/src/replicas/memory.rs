@@ -15,6 +15,8 @@ use std::time::Duration;
 
 /// Without a newer report, a shard may have no leader. Then it neither grows nor gives memory to others.
 const REPORT_VALID: Duration = Duration::from_secs(3);
+/// A report can count an upload for so long after its end.
+const RIVALS_VALID: Duration = Duration::from_secs(1);
 
 /// This part of a node's memory is for the snapshots that arrive, beside its data.
 const SNAPSHOT_PARTS: u64 = 32;
@@ -28,6 +30,8 @@ pub(super) struct Reports {
     /// The next group led here that is reported to other nodes.
     next: usize,
     has_had_limit: bool,
+    /// The most bytes of rival uploads of late, and their time.
+    rivals: (u64, MonoTime),
 }
 
 impl Replicas {
@@ -86,7 +90,8 @@ impl Replicas {
                 state.shared.number(Setting::MaxMemory).or(own).or_else(|| Some(state.nodes.get(&node)?.max_memory));
             (limit.unwrap_or(0), self.memory.shares.get(&node).copied().unwrap_or(WHOLE_SHARE))
         };
-        for (i, budget) in budgets(state, memory_of, |shard| self.usage_of(shard, now)).into_iter().enumerate() {
+        let budgets = budgets(state, memory_of, |shard| self.usage_of(shard, now), self.memory.rivals.0);
+        for (i, budget) in budgets.into_iter().enumerate() {
             self.with(ShardId(i as u32), out, |r, _| r.set_budget(budget));
         }
 
@@ -140,6 +145,14 @@ impl Replicas {
     /// Whether writes wait for memory.
     pub fn waits_for_memory(&self) -> bool {
         self.led().any(|led| led.leader.waits_for_memory(led.group))
+    }
+
+    /// Takes [`crate::client::upload_reports::rival_bytes`].
+    pub(crate) fn hear_rivals(&mut self, bytes: u64, now: MonoTime) {
+        let (most, at) = self.memory.rivals;
+        if bytes >= most || now.since(at) >= RIVALS_VALID {
+            self.memory.rivals = (bytes, now);
+        }
     }
 
     /// Takes the report of a leader.
