@@ -1,18 +1,22 @@
 //! How the program gets memory from the system.
 
-use crate::resident;
+use crate::resident::{self, CLAIMS};
 use std::time::Duration;
 
 /// If it is set, mimalloc decides about pages of 2 MiB.
 const HUGE_PAGES_VARIABLE: &str = "MIMALLOC_ALLOW_THP";
+/// Milliseconds for which mimalloc keeps free pages.
+const DELAY_VARIABLE: &str = "MIMALLOC_PURGE_DELAY";
 /// Without the prefix of settings, whose unknown names are reported.
 const RESTARTED_VARIABLE: &str = "_CREMA_RESTARTED";
 /// Huge pages make lookups in a large table faster, but a node leaves about 30 MB of them unused.
 const HUGE_PAGES_FROM_BYTES: u64 = 128 << 20;
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Between two returns of free pages: while a large request may free many, and otherwise.
+const RETURN_INTERVALS: (Duration, Duration) = (Duration::from_millis(2), Duration::from_millis(20));
 
 /// mimalloc with limited memory: return free memory at once, not after 1 s, and use no 2 MiB pages.
-const WITH_LIMIT: [(&str, &str); 2] = [("MIMALLOC_PURGE_DELAY", "0"), (HUGE_PAGES_VARIABLE, "0")];
+const WITH_LIMIT: [(&str, &str); 2] = [(DELAY_VARIABLE, "0"), (HUGE_PAGES_VARIABLE, "0")];
 
 /// Restarts the program with [`WITH_LIMIT`] in the environment, because mimalloc reads it before `main`.
 pub(super) fn tune_for_limit() {
@@ -36,11 +40,31 @@ fn restart_with(variables: &[(&str, &str)]) {
     }
 }
 
-pub(super) async fn use_huge_pages_when_large() {
-    while resident::bytes().is_some_and(|bytes| bytes < HUGE_PAGES_FROM_BYTES) {
+/// Allows huge pages for a large process. If `CONFIG SET` limits its memory, it does the work of [`WITH_LIMIT`].
+pub(super) async fn follow_size_and_limit() {
+    let (mut is_large, mut returning) = (false, None::<std::thread::JoinHandle<()>>);
+    loop {
+        let is_limited = CLAIMS.limit().is_some();
+        is_large = is_large || resident::bytes().is_none_or(|bytes| bytes >= HUGE_PAGES_FROM_BYTES);
+        allow_huge_pages(is_large && !is_limited);
+        returning.take_if(|thread| thread.is_finished());
+        if is_limited && returning.is_none() && std::env::var_os(DELAY_VARIABLE).is_none() {
+            // After an error, the next check tries again.
+            returning =
+                std::thread::Builder::new().name("crema-pages".to_owned()).spawn(return_pages_while_limited).ok();
+        }
         crate::clock::next_multiple_of(CHECK_INTERVAL).await;
     }
-    allow_huge_pages(true);
+}
+
+/// mimalloc returns all free pages when an allocation fails, and has no other safe call for that. It also visits the
+/// pages of the calling thread, so this needs a thread without data.
+fn return_pages_while_limited() {
+    while CLAIMS.limit().is_some() {
+        let mut impossible = Vec::<u8>::new();
+        std::hint::black_box((impossible.try_reserve_exact(usize::MAX / 4).is_ok(), &impossible));
+        std::thread::sleep(if CLAIMS.recent() > 0 { RETURN_INTERVALS.0 } else { RETURN_INTERVALS.1 });
+    }
 }
 
 #[cfg(target_os = "linux")]

@@ -174,7 +174,7 @@ fn block_on_threads(threads: usize, main: impl Future<Output = Result<(), CliErr
     let mut builder = tokio::runtime::Builder::new_multi_thread();
     let runtime = if threads > 0 { builder.worker_threads(threads) } else { &mut builder }.enable_all().build();
     let runtime = runtime.map_err(|e| CliError::Failed(format!("cannot start threads: {e}")))?;
-    runtime.spawn(super::allocator::use_huge_pages_when_large());
+    runtime.spawn(super::allocator::follow_size_and_limit());
     let result = runtime.block_on(main);
     if matches!(result, Err(CliError::Interrupted)) {
         runtime.shutdown_background();
