@@ -159,6 +159,11 @@ impl Claims {
         self.fits_beside(bytes, self.of_workers.load(Relaxed))
     }
 
+    /// Whether it has a limit, and less room than so many bytes.
+    pub(crate) fn lacks(&self, bytes: u64) -> bool {
+        self.limit().is_some() && !self.fits(bytes)
+    }
+
     fn fits_beside(&self, bytes: u64, of_workers: u64) -> bool {
         let resident = with_code().map_or(0, |(all, code)| all - code.saturating_sub(CODE_BYTES));
         // Smaller requests go on meanwhile.
@@ -186,14 +191,26 @@ impl Claims {
 
     /// Blocks a worker until it can allocate so many bytes.
     pub(crate) fn wait_for(&self, bytes: u64) -> Option<WorkerClaim<'_>> {
-        let began = (bytes > self.large_bytes()).then(Instant::now)?;
-        // A reply for another node can meet one from there.
-        self.claim(2 * bytes);
+        (bytes > self.large_bytes()).then(|| {
+            // A reply for another node can meet one from there.
+            self.claim(2 * bytes);
+            self.take_room(bytes)
+        })
+    }
+
+    /// The same for further copies of a large request, which may exist twice already.
+    pub(crate) fn wait_for_copies(&self, copies: u64, bytes: u64) -> WorkerClaim<'_> {
+        self.claim_copies(copies + 2, bytes);
+        self.take_room(copies * bytes)
+    }
+
+    fn take_room(&self, bytes: u64) -> WorkerClaim<'_> {
+        let began = Instant::now();
         let take = |taken| (self.fits_beside(bytes, taken) || began.elapsed() > WORKER_PATIENCE).then(|| taken + bytes);
         while self.of_workers.fetch_update(Relaxed, Relaxed, take).is_err() {
             std::thread::sleep(WORKER_CHECK);
         }
-        Some(WorkerClaim(self, bytes))
+        WorkerClaim(self, bytes)
     }
 }
 

@@ -58,11 +58,11 @@ impl Measure {
 
 /// Whether the process is close to its promised memory.
 fn is_tight() -> bool {
-    CLAIMS.limit().is_some() && !CLAIMS.fits(BURST_BYTES / 2)
+    CLAIMS.lacks(BURST_BYTES / 2)
 }
 
 fn turn() -> Duration {
-    TURNS.into_iter().find(|(room, _)| !CLAIMS.fits(*room)).map_or(Duration::ZERO, |(_, turn)| turn)
+    TURNS.into_iter().find(|(room, _)| CLAIMS.lacks(*room)).map_or(Duration::ZERO, |(_, turn)| turn)
 }
 
 async fn next_check() {

@@ -68,12 +68,14 @@ impl Pressure {
 
     /// Returns the share for data, in parts of [`WHOLE_SHARE`].
     ///
-    /// The goal is limit + [`BASE`] - 3/32 of the limit. Above it, the share drops by the excess. Below it, the share
+    /// The goal is limit + [`BASE`] - a margin. Above it, the share drops by the excess. Below it, the share
     /// rises by half of the room. So a burst of requests costs data only for seconds.
     pub(crate) fn look(&mut self, resident: u64) -> u8 {
         let part = self.part();
         self.lowest = self.lowest.min(resident);
-        let goal = (self.limit + BASE - self.limit / 32 * 3).max(self.lowest + self.limit / 16);
+        // A burst is no smaller on a small node.
+        let margin = (self.limit / 32 * 3).max((self.limit / 5).min(BURST_BYTES / 2));
+        let goal = (self.limit + BASE - margin).max(self.lowest + self.limit / 16);
         self.since_cut = self.since_cut.saturating_add(1);
         self.above = if resident > goal { self.above.saturating_add(1) } else { 0 };
         let is_calm = resident + part < goal;
@@ -210,6 +212,14 @@ mod tests {
         let share = steady.share;
         (0..1000).for_each(|_| _ = steady.look(LIMIT + BASE - LIMIT / 32 * 3));
         assert_eq!(steady.share, share);
+    }
+
+    #[test]
+    fn a_small_node_leaves_room_for_a_burst() {
+        for (resident, is_whole) in [(84 << 20, true), (86 << 20, false)] {
+            let mut p = Pressure::new(64 << 20);
+            assert_eq!((0..10).all(|_| p.look(resident) == WHOLE_SHARE), is_whole);
+        }
     }
 
     #[test]
