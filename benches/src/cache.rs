@@ -5,11 +5,13 @@
 mod trace;
 
 use crate::compare::{self, NODES, Output};
-use crate::peers::{installed, redis_with_replicas, version_of};
+use crate::findings::{Findings, Table, bold_if};
+use crate::peers::redis_with_replicas;
 use crate::plot::{self, Column, Panel};
+use crate::programs::{PEERS, crema_and_machine, installed, peer_versions};
 use crate::servers::usage;
 use crate::soak::{mb, parse_size};
-use crate::stats::{median, table, thousands};
+use crate::stats::{median, thousands};
 use crema_tests::process::cluster::AUTO_SHARDS;
 use crema_tests::process::ports::Use;
 use crema_tests::process::resp::{Client, Value, encode};
@@ -25,7 +27,6 @@ use trace::{Action, MAX_VALUE_BYTES, Request, Trace};
 const PARTS: usize = 10;
 const FILLING_PARTS: usize = 5;
 const ANSWER: Duration = Duration::from_secs(30);
-const PEERS: [(&str, &str); 2] = [("Redis", "redis-server"), ("Valkey", "valkey-server")];
 
 #[derive(clap::Args)]
 pub(crate) struct Args {
@@ -77,7 +78,7 @@ struct Tally {
     latency_us: Histogram<u32>,
 }
 
-pub(crate) fn run(args: &Args) -> Result<()> {
+pub(crate) fn run(args: &Args) -> Result<Findings> {
     let limit = parse_size(&args.max_memory).ok_or_else(|| Failure::new("--max-memory needs a size like 64mb"))?;
     let bar = compare::progress();
     bar.set_message("preparing the requests");
@@ -226,7 +227,7 @@ impl System {
     }
 }
 
-fn report(args: &Args, trace: &Trace, systems: &[System]) -> Result<()> {
+fn report(args: &Args, trace: &Trace, systems: &[System]) -> Result<Findings> {
     let conditions = format!(
         "{} with {} requests for {} keys, {}. {NODES} processes each, {} clients with {} requests at once.\n{}\n{}",
         if args.trace.is_some() { "A trace file" } else { "Generated load" },
@@ -235,22 +236,26 @@ fn report(args: &Args, trace: &Trace, systems: &[System]) -> Result<()> {
         args.eviction,
         args.clients,
         args.pipeline,
-        compare::machine(),
-        Vec::from_iter(PEERS.iter().filter_map(|(_, program)| version_of(program))).join(", "),
+        crema_and_machine()?,
+        peer_versions()
     );
-    let (mut rows, mut results) = (Vec::new(), Vec::new());
+    let titles = ["Requests per second", "p99 of a pipeline, ms", "Hit ratio, %", "Resident MB, all nodes"];
+    let (mut table, mut results) = (Table::new("", titles), Vec::new());
+    // The last Crema has the same limit as the other systems.
+    let crema = systems.iter().rfind(|system| system.is_ours).map(System::figures).unwrap_or_default();
     for system in systems {
         let [rate, p99, hits, resident] = system.figures();
         let cells = [thousands(rate), format!("{p99:.1}"), format!("{hits:.2}"), format!("{resident:.0}")];
-        rows.push(Vec::from_iter([system.name.clone()].into_iter().chain(cells)));
+        let wins = [rate > crema[0], p99 < crema[1], hits >= crema[2] + 0.01, resident <= crema[3] - 1.0];
+        table
+            .push(&system.name, cells.into_iter().zip(wins).map(|(cell, wins)| bold_if(wins && !system.is_ours, cell)));
         let parts = system.parts.iter().map(|part| json!([part.per_second.round(), part.p99_ms, mb(part.resident)]));
         results.push(json!({
             "system": system.name, "per_second": rate, "p99_ms": p99, "hit_percent": hits, "resident_mb": resident,
             "parts": Vec::from_iter(parts),
         }));
     }
-    let titles = ["Requests per second", "p99 of a pipeline, ms", "Hit ratio, %", "Resident MB, all nodes"];
-    println!("{conditions}\n\n{}", table(&[&["System"], &titles[..]].concat(), &rows));
+    println!("{conditions}\n");
     let panel = |title: &str, columns: [usize; 2]| Panel {
         title: title.to_owned(),
         rows: systems.iter().map(|system| (system.name.clone(), system.is_ours)).collect(),
@@ -259,5 +264,6 @@ fn report(args: &Args, trace: &Trace, systems: &[System]) -> Result<()> {
     let panels =
         [panel("A full cache: longer bars are better", [0, 2]), panel("Its cost: shorter bars are better", [1, 3])];
     let results = json!({ "conditions": conditions, "results": results });
-    args.output.write("cache", &results, |path| plot::save(path, &panels, &conditions))
+    args.output.write("cache", &results, |path| plot::save(path, &panels, &conditions))?;
+    Ok(Findings::of([table]))
 }

@@ -4,12 +4,13 @@
 //! them. The processor time for each operation is steadier than the throughput on a shared machine.
 
 use crate::dev::Dev;
+use crate::leaders::{leader_of, leaders};
 use crate::load::{self, Measured, Operation, Plan, Target};
 use crate::plot::{Column, Panel};
+use crate::programs::crema_and_machine;
 use crate::queues::{QUEUE_KEYS, QUEUE_SCRIPT, load_script};
-use crate::reads;
 use crate::servers::Servers;
-use crate::stats::{median, table, thousands};
+use crate::stats::{median, megabytes, table, thousands};
 use crema_tests::process::ports::Use;
 use crema_tests::process::{Context, Failure, Result};
 use indicatif::{ProgressBar, ProgressStyle};
@@ -114,16 +115,16 @@ impl Load {
         self.pipelines.iter().flat_map(|pipeline| [Phase::Set(*pipeline), Phase::Get(*pipeline)]).collect()
     }
 
-    pub(crate) fn conditions(&self) -> String {
-        format!(
+    pub(crate) fn conditions(&self) -> Result<String> {
+        Ok(format!(
             "{NODES} processes each, {} clients, {}-byte values, {} keys, {} s a phase, medians of {} rounds.\n{}",
             self.clients,
             self.value_bytes,
             thousands(self.keys.into()),
             self.seconds,
             self.rounds,
-            machine()
-        )
+            crema_and_machine()?
+        ))
     }
 
     pub(crate) fn plan(&self, targets: Vec<Target>, pipeline: u32, duration: Duration) -> Plan {
@@ -142,7 +143,7 @@ impl Way {
             (Clients::Of(targets), _) => Ok(targets.clone()),
             (Clients::AnyNode, Servers::Crema(dev)) => Ok(any_node(dev)),
             (Clients::OneAddress, Servers::Crema(dev)) => Ok(any_node(dev).into_iter().take(1).collect()),
-            (Clients::AtLeaders, Servers::Crema(dev)) => reads::leaders(dev, keys),
+            (Clients::AtLeaders, Servers::Crema(dev)) => leaders(dev, keys),
             (_, Servers::Others { .. }) => Err(Failure::new(format!("{} has no targets", self.name))),
         }
     }
@@ -193,23 +194,6 @@ impl Phase {
             Phase::SetAtRate(rate) => format!("{operation}, {} per second", thousands(rate.into())),
         }
     }
-}
-
-/// Processor and commit.
-pub(crate) fn machine() -> String {
-    let cpu = std::fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
-    let model = cpu.lines().find_map(|line| line.strip_prefix("model name")?.split_once(": ")).map_or("", |(_, m)| m);
-    let cores = std::thread::available_parallelism().map_or(0, |n| n.get());
-    let commit = ["-C", env!("CARGO_MANIFEST_DIR"), "describe", "--always", "--dirty", "--exclude=*"];
-    let commit = first_line("git", &commit).unwrap_or_else(|| "unknown".to_owned());
-    format!("{cores} cores of {model}. Crema {}, commit {commit}.", env!("CARGO_PKG_VERSION"))
-}
-
-/// What a program prints first. `None` if it is not installed.
-pub(crate) fn first_line(program: &str, args: &[&str]) -> Option<String> {
-    let output = std::process::Command::new(program).args(args).output().ok()?;
-    let text = String::from_utf8_lossy(&output.stdout).lines().next()?.trim().to_owned();
-    (!text.is_empty()).then_some(text)
 }
 
 /// Hidden unless the standard error is a terminal.
@@ -308,7 +292,7 @@ fn measure(
     let targets = match (phase, servers) {
         // The script's keys have one leader.
         (Phase::Script, Servers::Crema(dev)) if matches!(way.clients, Clients::AtLeaders) => {
-            vec![reads::leader_of(dev, QUEUE_KEYS)?]
+            vec![leader_of(dev, QUEUE_KEYS)?]
         }
         _ => way.targets(servers, load.keys)?,
     };
@@ -368,7 +352,7 @@ pub(crate) fn phase_table(phase: Phase, ways: &[Way], outcomes: &BTreeMap<(Phase
             format!("{:.2}", own.p99_ms),
             format!("{:.1}", own.cpu_us),
             ratio(|ratios| ratios.cpu),
-            thousands(own.rss_bytes as f64 / 1e6),
+            thousands(megabytes(own.rss_bytes)),
         ]
     };
     let rows: Vec<Vec<String>> = ways.iter().enumerate().map(row).collect();

@@ -3,13 +3,11 @@
 use crema_tests::process::cluster::AUTO_SHARDS;
 use crema_tests::process::ports::{self, Block, Use};
 use crema_tests::process::{Context, Failure, Process, Result, Scratch, binary, eventually, http};
-use rustix::process::Signal;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
 
 const READY_WITHIN: Duration = Duration::from_secs(120);
-const STOP_WITHIN: Duration = Duration::from_secs(30);
 
 /// Dropping it kills the process.
 pub(crate) struct Dev {
@@ -78,15 +76,5 @@ impl Dev {
             sum += value.trim().parse::<u64>().context(name)?;
         }
         Ok(sum)
-    }
-
-    pub(crate) fn stop(mut self) -> Result<()> {
-        self.process.signal(Signal::TERM)?;
-        let status = self.process.wait(STOP_WITHIN)?;
-        if status.success() {
-            Ok(())
-        } else {
-            Err(Failure::new(format!("crema dev ended with {status}\n{}", self.last_lines())))
-        }
     }
 }

@@ -6,10 +6,11 @@
 //! Only the node's process is killed, so its parent reports the end. `--parent` kills the process that the user has
 //! started. With `--machine`, the node falls silent: its connections stay open, as after the loss of a machine.
 
-use crate::stats::{median, table};
+use crate::findings::{Findings, Table};
+use crate::stats::{median, thousands};
 use crema_tests::process::load::check_acknowledged;
 use crema_tests::process::ports::Use;
-use crema_tests::process::{Cluster, Failure, Keeps, Load, Result, WITH_PARENT, WriterReport};
+use crema_tests::process::{Cluster, Context, Failure, Keeps, Load, Result, WITH_PARENT, WriterReport};
 use rustix::process::Signal;
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -38,6 +39,28 @@ pub(crate) struct Args {
     /// Kill the process of `crema start` instead of its child, so that no process reports the end.
     #[arg(long, conflicts_with_all = ["graceful", "machine"])]
     parent: bool,
+    /// Measure all four cases in turns.
+    #[arg(long, conflicts_with_all = ["graceful", "machine", "parent"])]
+    all: bool,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum End {
+    Graceful,
+    Child,
+    Parent,
+    Machine,
+}
+
+impl End {
+    fn name(self) -> &'static str {
+        match self {
+            End::Graceful => "`SIGTERM`",
+            End::Child => "`kill -9` of the child process",
+            End::Parent => "`kill -9` of `crema start`",
+            End::Machine => "Lost machine",
+        }
+    }
 }
 
 struct Pause {
@@ -46,63 +69,58 @@ struct Pause {
     written: usize,
 }
 
-pub(crate) fn run(args: &Args) -> Result<()> {
-    let mut pauses = Vec::new();
-    for number in 1..=args.kills {
-        let pause = measure(args).map_err(|e| Failure::new(format!("kill {number}: {e}")))?;
-        eprintln!(
-            "kill {number}: longest pause {} ms, {} failed, {} acknowledged writes all readable",
-            pause.longest.as_millis(),
-            pause.failed,
-            pause.written
-        );
-        pauses.push(pause);
-    }
-    let ms = |p: &Pause| p.longest.as_secs_f64() * 1e3;
-    let fold = |f: fn(f64, f64) -> f64, from: f64| pauses.iter().map(ms).fold(from, f);
-    let failed: u64 = pauses.iter().map(|p| p.failed).sum();
-    let how = match args {
-        Args { graceful: true, .. } => "SIGTERM",
-        Args { machine: true, .. } => "loss of the machine",
-        Args { parent: true, .. } => "kill -9 of the parent",
-        _ => "kill -9",
+pub(crate) fn run(args: &Args) -> Result<Findings> {
+    let ends: &[End] = match args {
+        Args { all: true, .. } => &[End::Graceful, End::Child, End::Parent, End::Machine],
+        Args { graceful: true, .. } => &[End::Graceful],
+        Args { machine: true, .. } => &[End::Machine],
+        Args { parent: true, .. } => &[End::Parent],
+        _ => &[End::Child],
     };
-    println!(
-        "{how} of the node with most leaders, {} shards, 3 processes, writes each 10 ms; pauses in ms",
-        args.shards
-    );
-    let row = vec![
-        pauses.len().to_string(),
-        format!("{:.0}", fold(f64::min, f64::INFINITY)),
-        format!("{:.0}", median(pauses.iter().map(ms))),
-        format!("{:.0}", fold(f64::max, 0.0)),
-        failed.to_string(),
-        "0".into(), // A lost write ends the benchmark above.
-    ];
-    print!("{}", table(&["kills", "min", "median", "max", "failed requests", "lost writes"], &[row]));
-    if failed > 0 { Err(Failure::new(format!("{failed} requests failed at surviving gateways"))) } else { Ok(()) }
+    let mut cases = Vec::from_iter(ends.iter().map(|end| (*end, Vec::new())));
+    for number in 1..=args.kills {
+        for (end, pauses) in &mut cases {
+            let run = format!("{}, run {number}", end.name());
+            let pause = measure(args, *end).context(&run)?;
+            eprintln!("{run}: {:.0?}, all {} acknowledged writes are readable", pause.longest, pause.written);
+            pauses.push(pause);
+        }
+    }
+    let mut table = Table::new("Pause, ms", ["Minimum", "Median", "Maximum", "Failed requests"]);
+    let mut failures = Vec::new();
+    for (end, pauses) in cases {
+        let ms = || pauses.iter().map(|pause| pause.longest.as_secs_f64() * 1e3);
+        let failed: u64 = pauses.iter().map(|pause| pause.failed).sum();
+        let figures = [ms().fold(f64::INFINITY, f64::min), median(ms()), ms().fold(0.0, f64::max), failed as f64];
+        table.push(end.name(), figures.map(thousands));
+        failures.extend((failed > 0).then(|| format!("{}: {failed} requests failed at other nodes", end.name())));
+    }
+    Ok(Findings { failures, ..Findings::of([table]) })
 }
 
-fn measure(args: &Args) -> Result<Pause> {
+fn measure(args: &Args, end: End) -> Result<Pause> {
     // Without a parent, the process is the node.
-    let flags: &[&str] = if args.machine { &[] } else { &[WITH_PARENT] };
+    let flags: &[&str] = if end == End::Machine { &[] } else { &[WITH_PARENT] };
     let mut cluster = Cluster::ready_keeping(Keeps::Memory, 3, args.shards, flags)?;
     let victim = cluster.node_with_most_leaders()?;
     let survivors = cluster.running().into_iter().filter(|node| *node != victim);
     let gateways: Vec<(u64, SocketAddr)> = survivors.map(|node| (node, cluster.addr(node, Use::Redis))).collect();
     let load = Load::start("load", &gateways, args.shards, PERIOD, MOST_BATCHES)?;
     load.wait_batches(BEFORE, PROGRESS_WITHIN)?;
-    if args.graceful {
-        let status = cluster.terminate(victim, STOP_WITHIN)?;
-        if !status.success() {
-            return Err(Failure::new(format!("node {victim} ended with {status}")));
+    match end {
+        End::Graceful => {
+            let status = cluster.terminate(victim, STOP_WITHIN)?;
+            if !status.success() {
+                return Err(Failure::new(format!("node {victim} ended with {status}")));
+            }
         }
-    } else if args.machine {
-        cluster.process(victim).signal(Signal::STOP)?;
-    } else if args.parent {
-        cluster.process(victim).kill()?;
-    } else {
-        cluster.kill(victim)?;
+        End::Machine => cluster.process(victim).signal(Signal::STOP)?,
+        End::Parent => {
+            cluster.process(victim).kill()?;
+        }
+        End::Child => {
+            cluster.kill(victim)?;
+        }
     }
     load.wait_batches(AFTER, PROGRESS_WITHIN)?;
     let reports = load.finish()?;

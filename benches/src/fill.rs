@@ -1,18 +1,14 @@
 //! A state machine that is written through log entries.
 
 use crema_core::command::{Caller, OwnedArgs, Parsed, parse};
-use crema_core::limits::TARGET_ENTRY_BYTES;
-use crema_core::operation::string::Set;
 use crema_core::{
-    Applied, EntryBuilder, Epoch, Incarnation, KeyRef, LogIndex, LogTime, LogVersion, Op, Outcome, Reply, SLOT_COUNT,
-    Seq, SessionId, SessionTag, SetCond, SetExpire, ShardInit, SlotRange, StateMachine, WallTime, encode_open_session,
-    encode_ops, encode_use_version, slot_of,
+    Applied, EntryBuilder, Epoch, Incarnation, LogIndex, LogTime, LogVersion, Outcome, Reply, Seq, SessionId,
+    SessionTag, ShardInit, SlotRange, StateMachine, WallTime, encode_open_session, encode_ops, encode_use_version,
 };
 use crema_tests::process::{Context, Failure, Result};
 use std::time::{Duration, Instant};
 
 const NOW: LogTime = LogTime(1_000_000);
-const BATCH: usize = 64;
 
 pub(crate) struct Machine {
     pub(crate) m: StateMachine,
@@ -22,26 +18,13 @@ pub(crate) struct Machine {
 }
 
 impl Machine {
-    /// The state machine owns the first `slots` slots.
-    pub(crate) fn new(slots: u16) -> Self {
-        let range = SlotRange { start: 0, end: slots.min(SLOT_COUNT) };
-        let init = ShardInit { range, epoch: Epoch(1), secret: 0x5EED, log_time: NOW, applied: LogIndex(0) };
+    pub(crate) fn new() -> Self {
+        let init =
+            ShardInit { range: SlotRange::ALL, epoch: Epoch(1), secret: 0x5EED, log_time: NOW, applied: LogIndex(0) };
         let mut m = StateMachine::new(init);
         m.apply(LogIndex(1), &encode_open_session(NOW, Incarnation(1))).expect("an entry that opens a session");
         m.apply(LogIndex(2), &encode_use_version(NOW, LogVersion::NEWEST)).expect("a known version");
         Machine { m, session: SessionId(1), seq: 0, entry: EntryBuilder::new(NOW, 0) }
-    }
-
-    /// Applies the next entry if it is full.
-    pub(crate) fn write(&mut self, op: Op<'_>) {
-        self.push(&encode_ops(&[op]).expect("an operation within its limits"));
-        if self.entry.len() >= BATCH || self.entry.size() >= TARGET_ENTRY_BYTES {
-            self.flush();
-        }
-    }
-
-    pub(crate) fn set(&mut self, key: &[u8], value: &[u8], expire: SetExpire) {
-        self.write(Op::Set(Set { key: reference(key), value, cond: SetCond::Always, expire, get: false }));
     }
 
     /// Applies a command on one key as an entry of its own, and returns the time for this. Its name is in lower case.
@@ -77,23 +60,4 @@ impl Machine {
     pub(crate) fn run_all(&mut self, lines: impl Iterator<Item = String>) -> Result<Duration> {
         lines.map(|line| self.run(&line).inspect(|_| drop(self.m.take_garbage()))).sum()
     }
-
-    pub(crate) fn flush(&mut self) {
-        let entry = std::mem::replace(&mut self.entry, EntryBuilder::new(NOW, 0)).finish();
-        self.apply(&entry);
-    }
-
-    pub(crate) fn apply(&mut self, entry: &[u8]) {
-        self.m.apply(LogIndex(self.m.applied().0 + 1), entry).expect("an entry that was just encoded");
-    }
-}
-
-pub(crate) fn reference(key: &[u8]) -> KeyRef<'_> {
-    KeyRef::new(0, key).expect("a key within its limits")
-}
-
-/// Endless keys in the slots below `slots`: `key:000000000042`.
-pub(crate) fn keys(slots: u16, bytes: usize) -> impl Iterator<Item = Vec<u8>> {
-    let names = (0u64..).map(move |i| format!("key:{i:0width$}", width = bytes.saturating_sub(4)).into_bytes());
-    names.filter(move |name| slot_of(0, name).0 < slots)
 }

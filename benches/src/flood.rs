@@ -1,10 +1,10 @@
 //! The most resident memory of a full cache under long pipelines, many clients and large values.
 
+use crate::findings::{Findings, Table, bold_if};
 use crate::soak::peak;
-use crate::stats::table;
+use crate::stats::megabytes;
 use crema_tests::process::flood::{Flood, Form, full_cache_of};
 use crema_tests::process::{Failure, Result};
-use std::time::Instant;
 
 #[derive(clap::Args)]
 pub(crate) struct Args {
@@ -14,62 +14,65 @@ pub(crate) struct Args {
     /// Nodes, and shards.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(3..=9))]
     nodes: u64,
-    /// Runs only the loads whose line contains this text.
+    /// Runs only the loads whose name contains this text.
     #[arg(long, default_value = "", hide_default_value = true)]
     only: String,
 }
 
 /// The large ones are near the limit of a command.
-fn floods(max_memory: usize, nodes: usize) -> [Flood; 13] {
+fn floods(max_memory: usize, nodes: usize) -> [(&'static str, Flood); 13] {
     let large = max_memory / 7;
     [
-        (Form::Set, 50, 1_000, 1_000),
-        (Form::Set, 900, 4, 10_000),
-        (Form::Set, 50, 4, 100_000),
-        (Form::Set, 50, 1, 1_000_000),
-        (Form::Get, 50, 4, 1_000_000),
-        (Form::Set, nodes, 1, large),
-        (Form::Get, 2 * nodes, 1, large),
-        (Form::Hset, nodes, large / 1_000, 1_000),
-        (Form::Multi, nodes, large / 1_000, 1_000),
-        (Form::Eval, 1, 1, max_memory / 10),
-        (Form::Mixed, nodes, 1, max_memory / 10),
-        (Form::Loop, 1, max_memory / 10_000, 1_000),
-        (Form::Union, 1, max_memory / 1_000, 20),
+        ("50 clients, 1,000 `SET`s of 1 KB", Form::Set, 50, 1_000, 1_000),
+        ("900 clients, 4 `SET`s of 10 KB", Form::Set, 900, 4, 10_000),
+        ("50 clients, 4 `SET`s of 100 KB", Form::Set, 50, 4, 100_000),
+        ("50 clients, a `SET` of 1 MB", Form::Set, 50, 1, 1_000_000),
+        ("50 clients, 4 `GET`s of 1 MB", Form::Get, 50, 4, 1_000_000),
+        ("A large `SET` per node", Form::Set, nodes, 1, large),
+        ("Two large `GET`s per node", Form::Get, 2 * nodes, 1, large),
+        ("A large `HSET` per node", Form::Hset, nodes, large / 1_000, 1_000),
+        ("A large `MULTI` per node", Form::Multi, nodes, large / 1_000, 1_000),
+        ("A script with a large argument", Form::Eval, 1, 1, max_memory / 10),
+        ("Such scripts beside `SET`s", Form::Mixed, nodes, 1, max_memory / 10),
+        ("A script that writes in a loop", Form::Loop, 1, max_memory / 10_000, 1_000),
+        ("`ZUNIONSTORE`", Form::Union, 1, max_memory / 1_000, 20),
     ]
-    .map(|(form, clients, values, bytes)| Flood { form, clients, values, bytes })
+    .map(|(name, form, clients, values, bytes)| (name, Flood { form, clients, values, bytes }))
 }
 
-pub(crate) fn run(args: &Args) -> Result<()> {
-    let (mut rows, mut failed) = (Vec::new(), 0);
-    let bar = crate::compare::progress();
-    for mb in args.limits.iter().map(|mb| usize::from(*mb)) {
-        let promised = ((mb << 20) / 100 * 105 + (32 << 20)) as u64;
-        for flood in floods(mb << 20, args.nodes as usize) {
-            let Flood { form, clients, values, bytes } = flood;
-            let load = format!("{mb} MB, {form:?}: {clients} clients, {values} x {bytes} bytes");
-            if !load.contains(&args.only) {
-                continue;
-            }
-            bar.set_message(load.clone());
-            let (mut cluster, began) = (full_cache_of(args.nodes, mb, 1_000, &[])?, Instant::now());
-            let result = flood.run(&cluster, "new", mb << 20);
+fn promised(limit_mb: usize) -> u64 {
+    ((limit_mb << 20) / 100 * 105 + (32 << 20)) as u64
+}
+
+pub(crate) fn run(args: &Args) -> Result<Findings> {
+    let limits = Vec::from_iter(args.limits.iter().map(|mb| usize::from(*mb)));
+    let loads = Vec::from_iter(limits.iter().map(|mb| floods(mb << 20, args.nodes as usize)));
+    let chosen = Vec::from_iter((0..loads[0].len()).filter(|i| loads[0][*i].0.contains(&args.only)));
+    if chosen.is_empty() {
+        return Err(Failure::new(format!(
+            "--only must be a part of one of these names:\n{}",
+            loads[0].map(|(name, _)| name).join("\n")
+        )));
+    }
+    let mut table = Table::new("Most resident MB of a node", limits.iter().map(|mb| format!("`{mb}mb`")));
+    table.push("*Promised*", limits.iter().map(|mb| format!("{:.1}", megabytes(promised(*mb)))));
+    let (bar, mut failures) = (crate::compare::progress(), Vec::new());
+    bar.set_length(chosen.len() as u64);
+    for i in chosen {
+        let (name, mut cells) = (loads[0][i].0, Vec::new());
+        bar.set_message(name);
+        for (&mb, loads) in limits.iter().zip(&loads) {
+            let mut cluster = full_cache_of(args.nodes, mb, 1_000, &[])?;
+            let error = loads[i].1.run(&cluster, "new", mb << 20).err().map(|error| error.to_string());
             let peak = (1..=args.nodes)
                 .try_fold(0, |most, node| peak(cluster.process(node).pid()).map(|peak| peak.max(most)))?;
-            failed += usize::from(peak > promised || result.is_err());
-            rows.push(vec![
-                load,
-                format!("{} of {}", peak >> 20, promised >> 20),
-                format!("{:.1}", began.elapsed().as_secs_f64()),
-                result.err().map_or("none".to_owned(), |error| error.to_string()),
-            ]);
+            let error = error.or_else(|| (peak > promised(mb)).then(|| "more memory than promised".to_owned()));
+            cells.push(bold_if(error.is_some(), format!("{:.1}", megabytes(peak))));
+            failures.extend(error.map(|error| format!("{name}, with `{mb}mb`: {error}")));
         }
+        table.push(name, cells);
+        bar.inc(1);
     }
     bar.finish_and_clear();
-    print!("{}", table(&["load", "most MB", "seconds", "error"], &rows));
-    if failed == 0 {
-        Ok(())
-    } else {
-        Err(Failure::new(format!("{failed} loads had an error or needed too much memory")))
-    }
+    Ok(Findings { failures, ..Findings::of([table]) })
 }

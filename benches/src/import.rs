@@ -1,6 +1,7 @@
 //! Time and memory of `crema import`, beside the time in which Redis loads the same file. Then the same of `crema
 //! backup`, and what it costs the writers.
 
+use crate::findings::Findings;
 use crate::stats::{median, table};
 use crema_tests::compare::{NO_MODEL, Redis};
 use crema_tests::process::cluster::AUTO_SHARDS;
@@ -35,8 +36,8 @@ pub(crate) struct Args {
     rounds: u32,
 }
 
-pub(crate) fn run(args: &Args) -> Result<()> {
-    let (mut rows, mut backup_rows) = (Vec::new(), Vec::new());
+pub(crate) fn run(args: &Args) -> Result<Findings> {
+    let (mut rows, mut backup_rows, mut summaries) = (Vec::new(), Vec::new(), Vec::new());
     for megabytes in &args.megabytes {
         let keys = megabytes * 1_000_000 / (KEY_BYTES + args.value_bytes);
         let redis = Redis::start_model_with(&["--enable-debug-command", "yes", "--rdbcompression", "no"])?;
@@ -71,6 +72,12 @@ pub(crate) fn run(args: &Args) -> Result<()> {
         ];
         backup_rows.push([&[megabytes.to_string()][..], &figures].concat());
         let (load, import) = (median(loads), median(imports));
+        summaries.push(format!(
+            "{megabytes} MB: import {import:.1} s (one Redis: {load:.1} s), backup {:.1} s, \
+             writers keep {:.2} of their rate",
+            column(0),
+            column(2)
+        ));
         let figures = [import, load, import / load].map(|figure| format!("{figure:.1}"));
         rows.push(
             [&[megabytes.to_string(), keys.to_string()][..], &figures, &[(most_resident / 1_000_000).to_string()]]
@@ -81,7 +88,7 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     print!("{}", table(&["MB", "keys", "import s", "Redis loads s", "ratio", "MB of the command"], &rows));
     let header = ["MB", "backup s", "s beside writers", "their rate", "MB of the command"];
     print!("\n{}", table(&header, &backup_rows));
-    Ok(())
+    Ok(Findings::summary(summaries.join("; ")))
 }
 
 fn expect(client: &mut Client, command: &str, wanted: Value) -> Result<()> {

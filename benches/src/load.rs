@@ -28,12 +28,6 @@ pub(crate) enum Operation {
     /// These Redis commands in turn, with the same key in place of `KEY`, and any key for `OTHER`. Each must return
     /// `OK`, a number or a list of strings.
     Commands(&'static [&'static str]),
-    /// A Redis command with a key in place of `KEY`, and a random digit for each `#`. It must not return an error, nil
-    /// or an empty list. The keys are the same for all commands.
-    Counted {
-        command: &'static str,
-        per_client: u32,
-    },
 }
 
 #[derive(Clone, Debug)]
@@ -62,7 +56,7 @@ pub(crate) struct Plan {
     pub pipeline: u32,
     pub keys: u32,
     pub value_bytes: u32,
-    /// [`Operation::Fill`] and [`Operation::Counted`] ignore it.
+    /// [`Operation::Fill`] ignores it.
     pub duration: Duration,
 }
 
@@ -71,7 +65,6 @@ pub(crate) struct Measured {
     pub per_second: f64,
     pub p50_ms: f64,
     pub p99_ms: f64,
-    pub max_ms: f64,
     /// Errors, missing values, and values of the wrong length.
     pub wrong: u64,
     pub seconds: f64,
@@ -141,7 +134,7 @@ pub(crate) async fn run_at(plan: &Plan, operation: Operation, per_second: Option
     }
     let ms = |quantile| total.latency_us.value_at_quantile(quantile) as f64 / 1e3;
     let per_second = total.right as f64 / seconds;
-    Ok(Measured { per_second, p50_ms: ms(0.5), p99_ms: ms(0.99), max_ms: ms(1.0), wrong: total.wrong, seconds })
+    Ok(Measured { per_second, p50_ms: ms(0.5), p99_ms: ms(0.99), wrong: total.wrong, seconds })
 }
 
 async fn client(
@@ -165,8 +158,6 @@ async fn client(
     let inbox = stream.local_addr()?.port();
     let (mut requests, mut replies) = (protocol.greeting(inbox), Vec::with_capacity(64 * 1024));
     let (mut turn, mut last_key) = (0, 0);
-    let is_counted = matches!(operation, Operation::Counted { .. });
-    let mut template = None;
     loop {
         let (mut sent, mut reads) = (0, 0);
         while sent < plan.pipeline {
@@ -179,7 +170,6 @@ async fn client(
             let key = match operation {
                 Operation::Fill => fill.next(),
                 Operation::Commands(all) if turn % all.len() > 0 => Some(last_key),
-                Operation::Counted { per_client, .. } if turn == per_client as usize => None,
                 _ => Some(match &own {
                     Some(keys) => keys[random.below(keys.len() as u32) as usize],
                     None => random.below(plan.keys),
@@ -200,15 +190,11 @@ async fn client(
                     resp::encode(&line.split(' ').map(str::as_bytes).collect::<Vec<_>>(), &mut requests);
                     (turn, last_key) = (turn + 1, key);
                 }
-                Operation::Counted { command, .. } => {
-                    template.get_or_insert_with(|| Template::new(command, number)).encode(key, &mut requests);
-                    turn += 1;
-                }
                 _ => protocol.encode(&mut requests, operation, inbox, key, &value),
             }
             sent += 1;
         }
-        if sent == 0 || operation != Operation::Fill && !is_counted && Instant::now() >= end {
+        if sent == 0 || operation != Operation::Fill && Instant::now() >= end {
             return Ok(tally);
         }
         let has_writes = reads < sent;
@@ -239,7 +225,6 @@ async fn client(
                 let mut right = 1;
                 let wrong = match answer {
                     Answer::Value(length) if reads > 0 && length == value.len() => None,
-                    Answer::Value(_) if is_counted => None,
                     Answer::Value(length) => Some(format!("a value of {length} bytes")),
                     Answer::Done if has_writes => None,
                     Answer::Done => Some("no value".to_owned()),
@@ -278,37 +263,12 @@ async fn client(
     }
 }
 
-/// The encoded command of [`Operation::Counted`]. It has `?` for each digit of the key.
-struct Template {
-    bytes: Vec<u8>,
-    digits: Random,
-}
-
-impl Template {
-    fn new(command: &str, client: u32) -> Template {
-        let (line, mut bytes) = (command.replace("KEY", &key_name(0).replace('0', "?")), Vec::new());
-        resp::encode(&line.split(' ').map(str::as_bytes).collect::<Vec<_>>(), &mut bytes);
-        Template { bytes, digits: Random::new(!u64::from(client)) }
-    }
-
-    fn encode(&mut self, mut key: u32, into: &mut Vec<u8>) {
-        into.extend_from_slice(&self.bytes);
-        for byte in into.iter_mut().rev().take(self.bytes.len()) {
-            match byte {
-                b'?' => (*byte, key) = (b'0' + (key % 10) as u8, key / 10),
-                b'#' => *byte = b'0' + self.digits.below(10) as u8,
-                _ => {}
-            }
-        }
-    }
-}
-
 /// Always 16 bytes.
 pub(crate) fn key_name(key: u32) -> String {
     format!("key:{key:012}")
 }
 
-pub(crate) fn fill_value(key: u32, value: &mut [u8]) {
+fn fill_value(key: u32, value: &mut [u8]) {
     Random::new(u64::from(key)).fill(value);
 }
 

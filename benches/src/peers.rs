@@ -1,9 +1,11 @@
 //! Crema next to what its users would use instead, on their own machine.
 
-use crate::compare::{self, Clients, Load, NODES, Output, Phase, Way};
+use crate::compare::{self, Clients, Load, NODES, Outcome, Output, Phase, Way};
 use crate::dev::Dev;
+use crate::findings::{Findings, Table, bold_if};
 use crate::load::Target;
 use crate::plot;
+use crate::programs::{installed, version_of};
 use crate::protocol::{BUCKET, Protocol};
 use crate::servers::Servers;
 use crema_tests::process::cluster::AUTO_SHARDS;
@@ -12,6 +14,7 @@ use crema_tests::process::resp::{Client, Value};
 use crema_tests::process::{Context, Failure, Process, Result, Scratch, binary, eventually};
 use indicatif::ProgressBar;
 use serde_json::json;
+use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
@@ -67,7 +70,7 @@ const OTHERS: [(System, &str, Start); 4] = [
     (System::Nats, "nats-server", start_nats),
 ];
 
-pub(crate) fn run(args: &Args) -> Result<()> {
+pub(crate) fn run(args: &Args) -> Result<Findings> {
     let bar = compare::progress();
     let (servers, mut ways) = start(args, &bar)?;
     if args.baseline.is_none() {
@@ -87,7 +90,7 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     bar.finish_and_clear();
 
     let place = if args.disk { ". Data on disk, synced for each write" } else { "" };
-    let conditions = format!("{}\n{}{place}", args.load.conditions(), versions(args));
+    let conditions = format!("{}\n{}{place}", args.load.conditions()?, versions(args));
     let reference = if args.baseline.is_some() { "the baseline" } else { REFERENCE };
     println!("{conditions}\nCPU: processor time of all servers for each operation. ×: against {reference}\n");
     let mut rows = Vec::new();
@@ -97,7 +100,33 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     }
     let results = json!({ "conditions": conditions, "results": rows });
     let panels = compare::panels(&phases, &ways, &outcomes);
-    args.output.write("peers", &results, |path| plot::save(path, &panels, &conditions))
+    args.output.write("peers", &results, |path| plot::save(path, &panels, &conditions))?;
+    Ok(Findings::of(one_address(&phases, &ways, &outcomes)))
+}
+
+/// Crema at one address beside the other systems. `None` unless both were measured.
+fn one_address(phases: &[Phase], ways: &[Way], outcomes: &BTreeMap<(Phase, usize), Outcome>) -> Option<Table> {
+    let crema = ways.iter().position(|way| way.ours && matches!(way.clients, Clients::OneAddress))?;
+    let others = ways.iter().position(|way| matches!(way.clients, Clients::Of(_)))?..ways.len();
+    let names = [crema].into_iter().chain(others.clone()).map(|i| ways[i].name.replace("2 replicas, ", ""));
+    let mut table = Table::new("Commands per second", names);
+    for &phase in phases {
+        let mut row = |name: String, pick: fn(&Outcome) -> f64, loses: fn(&f64, &f64) -> bool| {
+            let own = pick(&outcomes[&(phase, crema)]);
+            let cell =
+                |other: f64| bold_if(loses(&own, &other), format!("{} ({:.2})", plot::short(other), own / other));
+            let cells = others.clone().map(|i| cell(pick(&outcomes[&(phase, i)])));
+            table.push(name, [plot::short(own)].into_iter().chain(cells));
+        };
+        if let Phase::SetAtRate(_) = phase {
+            row(format!("{}: p50, ms", phase.heading()), |own| own.p50_ms, f64::gt);
+            row("The same: p99, ms".to_owned(), |own| own.p99_ms, f64::gt);
+            row("The same: processor time, µs".to_owned(), |own| own.cpu_us, f64::gt);
+        } else {
+            row(phase.heading(), |own| own.per_second, f64::lt);
+        }
+    }
+    Some(table)
 }
 
 fn start(args: &Args, bar: &ProgressBar) -> Result<(Vec<Servers>, Vec<Way>)> {
@@ -137,18 +166,6 @@ fn start(args: &Args, bar: &ProgressBar) -> Result<(Vec<Servers>, Vec<Way>)> {
 fn versions(args: &Args) -> String {
     let measured = OTHERS.iter().filter(|(system, ..)| args.only.is_empty() || args.only.contains(system));
     measured.filter_map(|(_, program, _)| version_of(program)).collect::<Vec<_>>().join(", ")
-}
-
-/// With its name.
-pub(crate) fn version_of(program: &str) -> Option<String> {
-    let line = compare::first_line(program, &["--version"])?;
-    let number = line.split(|c: char| c != '.' && !c.is_ascii_digit()).find(|word| word.contains('.'))?;
-    Some(format!("{program} {number}"))
-}
-
-pub(crate) fn installed(program: &str) -> Option<PathBuf> {
-    let path = std::env::var_os("PATH")?;
-    std::env::split_paths(&path).map(|dir| dir.join(program)).find(|file| file.is_file())
 }
 
 fn start_crema(program: &Path, name: &str, args: &Args, servers: &mut Vec<Servers>, ways: &mut Vec<Way>) -> Result<()> {
@@ -204,6 +221,7 @@ pub(crate) fn redis_with_replicas(
             .map(str::to_owned)
             .to_vec();
         flags.push(dir.display().to_string());
+        flags.extend(["--repl-diskless-sync-delay", "0"].map(str::to_owned));
         flags.extend(more_flags.iter().map(|flag| flag.to_string()));
         if node > 1 {
             flags.extend(["--replicaof".to_owned(), "127.0.0.1".to_owned(), primary.port().to_string()]);

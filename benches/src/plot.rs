@@ -190,7 +190,7 @@ fn dark_style() -> String {
 }
 
 /// Three digits: `1.23 M`, `530 k`, `29.7 k`, `4.21`.
-fn short(value: f64) -> String {
+pub(crate) fn short(value: f64) -> String {
     let (value, unit) = match value {
         v if v >= 999_500.0 => (v / 1e6, " M"),
         v if v >= 999.5 => (v / 1e3, " k"),

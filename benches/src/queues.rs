@@ -1,6 +1,7 @@
 //! What job queues send, under each value of `pipeline_order`. The three clusters take turns, so that a slow minute of the
 //! machine affects all of them.
 
+use crate::findings::Findings;
 use crate::load::{self, Operation, Plan, Target};
 use crate::stats::{median, table, thousands};
 use crema_tests::process::ports::Use;
@@ -54,32 +55,33 @@ fn loads(script: &'static str) -> [Load; 6] {
     ]
 }
 
-pub(crate) fn run(args: &Args) -> Result<()> {
+pub(crate) fn run(args: &Args) -> Result<Findings> {
     let start = |order| Cluster::ready_keeping(Keeps::Memory, 3, args.shards, &["--pipeline-order", order]);
     let clusters = ORDERS.into_iter().map(start).collect::<Result<Vec<_>>>()?;
     let mut sha = String::new();
     for cluster in &clusters {
         sha = load_script(cluster.addr(1, Use::Redis), QUEUE_SCRIPT)?;
     }
-    let mut rows = Vec::new();
+    let (mut rows, mut least, mut most) = (Vec::new(), f64::INFINITY, 0.0_f64);
     for load in loads(format!("EVALSHA {sha} 8 {QUEUE_KEYS} KEY").leak()) {
         eprintln!("{}", load.name);
         let round = |_| clusters.iter().map(|cluster| measure(cluster, &load, args)).collect::<Result<Vec<f64>>>();
         let rounds = (0..args.rounds).map(round).collect::<Result<Vec<_>>>()?;
-        let ratio = |i: usize| format!("{:.2}", median(rounds.iter().map(|rates| rates[i] / rates[0])));
+        let [queues, strict] = [1, 2].map(|i| median(rounds.iter().map(|rates| rates[i] / rates[0])));
+        (least, most) = (least.min(strict), most.max(strict));
         let base = thousands(median(rounds.iter().map(|rates| rates[0])));
         rows.push(vec![
             load.name.to_owned(),
             load.clients.to_string(),
             load.pipeline.to_string(),
             base,
-            ratio(1),
-            ratio(2),
+            format!("{queues:.2}"),
+            format!("{strict:.2}"),
         ]);
     }
     println!("3 nodes, {} shards, medians of {} rounds\n", args.shards, args.rounds);
     println!("{}", table(&["", "clients", "pipeline", "`shard`, commands/s", "`queues`", "`strict`"], &rows));
-    Ok(())
+    Ok(Findings::summary(format!("`strict` has {least:.2} to {most:.2} of the rate of `shard`")))
 }
 
 pub(crate) fn call(addr: SocketAddr, words: &[&str]) -> Result<Value> {

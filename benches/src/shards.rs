@@ -4,7 +4,7 @@ use crate::compare::{self, Clients, Load, NODES, Output, Way};
 use crate::dev::Dev;
 use crate::plot::{self, Column, Panel};
 use crate::servers::{Servers, Usage};
-use crate::stats::{table, thousands};
+use crate::stats::{megabytes, table, thousands};
 use crema_tests::process::{Failure, Result, binary};
 use indicatif::ProgressBar;
 use serde_json::json;
@@ -54,7 +54,7 @@ struct Idle {
 
 impl Idle {
     fn rss_mb(&self) -> f64 {
-        self.rss_bytes as f64 / 1e6
+        megabytes(self.rss_bytes)
     }
 }
 
@@ -76,7 +76,7 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     bar.finish_and_clear();
 
     let clients = if args.any_node { "Clients use any node" } else { "Clients ask the leader of each key" };
-    let conditions = format!("{clients}. {}", args.load.conditions());
+    let conditions = format!("{clients}. {}", args.load.conditions()?);
     let reference = if args.baseline.is_some() { "the baseline" } else { &clusters[0].name };
     println!("{conditions}\nCPU: processor time of all nodes for each command. ×: against {reference}\n");
     let mut rows = Vec::new();

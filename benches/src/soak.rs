@@ -38,7 +38,7 @@ const EXPIRY_PERIOD: Duration = Duration::from_secs(5);
 /// The newest keys: about as many as fit by default.
 const RECENT_KEYS: u32 = 100_000;
 /// Smallest and largest value of each cycle. `overwrite` uses the sizes of the next cycle.
-pub(crate) const SIZES: [(u32, u32); 3] = [(16, LARGEST), (16, 256), (4_096, LARGEST)];
+const SIZES: [(u32, u32); 3] = [(16, LARGEST), (16, 256), (4_096, LARGEST)];
 const LARGEST: u32 = 16_384;
 /// Seconds in the phase `restart`.
 const KILL_AT: u64 = 2;
@@ -503,7 +503,7 @@ fn batch(
 }
 
 /// A random size. Its logarithm is uniform.
-pub(crate) fn size(random: &mut Random, least: u32, most: u32) -> usize {
+fn size(random: &mut Random, least: u32, most: u32) -> usize {
     let share = f64::from(random.below(1 << 20)) / f64::from(1 << 20);
     (f64::from(least) * (f64::from(most) / f64::from(least)).powf(share)) as usize
 }
@@ -528,7 +528,7 @@ fn parse_status(text: &str) -> Option<Status> {
 }
 
 /// A metric without labels.
-pub(crate) fn gauge(page: &str, name: &str) -> Option<f64> {
+fn gauge(page: &str, name: &str) -> Option<f64> {
     page.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')).and_then(|value| value.trim().parse().ok())
 }
 

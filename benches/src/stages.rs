@@ -1,5 +1,6 @@
 //! The time of a pipelined write in each stage of its path, without sockets. See `docs/design/runs.md`.
 
+use crate::findings::Findings;
 use crate::stats::{median, table};
 use bytes::BytesMut;
 use crema_core::command::{Caller, OwnedArgs, prepare};
@@ -41,7 +42,7 @@ struct Path {
     tag: SessionTag,
 }
 
-pub(crate) fn run(args: &Args) -> Result<()> {
+pub(crate) fn run(args: &Args) -> Result<Findings> {
     let (mut path, mut rng, value) = (Path::new()?, Rng::new(1), "v".repeat(128));
     let mut columns = Vec::new();
     for command in COMMANDS {
@@ -60,7 +61,8 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     let names = COMMANDS.map(|command| command.split(' ').next().unwrap_or_default());
     let head = [&["µs for each command", "budget of SET"][..], &names].concat();
     println!("{}", table(&head, &Vec::from_iter(STAGES.into_iter().enumerate().map(row))));
-    Ok(())
+    let set = STAGES.iter().zip(&columns[0]).map(|((name, budget), time)| format!("{name}: {time:.2} ({budget:.2})"));
+    Ok(Findings::summary(format!("µs for a `SET` (budget); {}", Vec::from_iter(set).join("; "))))
 }
 
 impl Path {

@@ -11,6 +11,11 @@ pub(crate) fn median(values: impl IntoIterator<Item = f64>) -> f64 {
     }
 }
 
+/// In the unit `mb` of `--max-memory`.
+pub(crate) fn megabytes(bytes: u64) -> f64 {
+    bytes as f64 / f64::from(1 << 20)
+}
+
 /// `12,345`
 pub(crate) fn thousands(value: f64) -> String {
     let digits = format!("{value:.0}");

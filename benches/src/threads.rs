@@ -6,12 +6,13 @@ mod embedded;
 use crate::compare::{self, Clients, Load, NODES, Outcome, Output, Phase, Way};
 use crate::dev::Dev;
 use crate::load::Target;
-use crate::peers::{installed, redis_with_replicas};
+use crate::peers::redis_with_replicas;
 use crate::plot::{self, Column, Panel};
+use crate::programs::required;
 use crate::servers::Servers;
 use crate::stats::{median, table, thousands};
 use crema_tests::process::cluster::AUTO_SHARDS;
-use crema_tests::process::{Context, Failure, Result};
+use crema_tests::process::{Context, Result};
 use indicatif::ProgressBar;
 use serde_json::json;
 use std::time::Duration;
@@ -104,7 +105,7 @@ fn by_shards(args: &Args) -> Result<()> {
         outcomes.push(measured);
     }
     bar.finish_and_clear();
-    let conditions = format!("SET with 16 in flight, at the leader of each key.\n{}", args.load.conditions());
+    let conditions = format!("SET with 16 in flight, at the leader of each key.\n{}", args.load.conditions()?);
     println!("{conditions}\n\n{}", table(&HEAD, &rows));
     let panel = |title: &str, pick: fn(&Outcome) -> f64| {
         let column = |(i, threads): (usize, &u32)| {
@@ -128,7 +129,7 @@ fn row(way: &Way, own: &Outcome) -> Vec<String> {
 }
 
 fn beside_redis(args: &Args) -> Result<()> {
-    let program = installed("redis-server").ok_or_else(|| Failure::new("put redis-server into the PATH"))?;
+    let program = required("Redis", "redis-server")?;
     let (bar, mut systems) = (compare::progress(), Systems::default());
     let (redis, primary) = redis_with_replicas(&program, "Redis", NODES - 1, &["--io-threads", "4"])?;
     systems.add("Redis, asynchronous".to_owned(), redis, Clients::Of(vec![Target::anything(primary)]));

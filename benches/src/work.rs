@@ -5,6 +5,7 @@
 //! command. Every example runs with its keys replaced by a small and by a very large value of each type.
 
 use crate::fill::Machine;
+use crate::findings::Findings;
 use crate::stats::{median, table, thousands};
 use crema_core::command::{Caller, OwnedArgs, Row, prepare};
 use crema_core::{OpError, Outcome, Reply};
@@ -46,7 +47,7 @@ impl Cost {
     }
 }
 
-pub(crate) fn run(args: &Args) -> Result<()> {
+pub(crate) fn run(args: &Args) -> Result<Findings> {
     let (mut small, mut large) = (filled(10, 8_000)?, filled(args.elements, 8_000_000)?);
     let (mut rows, mut slow) = (Vec::new(), Vec::new());
     for line in CHANGES {
@@ -82,11 +83,8 @@ pub(crate) fn run(args: &Args) -> Result<()> {
         }
     }
     print!("{}", table(&["worst example", "type", "small: µs", "large: µs", "units", "ns per unit"], &rows));
-    if !slow.is_empty() {
-        return Err(Failure::new(format!("these commands take too long: {}", slow.join(", "))));
-    }
-    println!("\nAll {count} commands count their work.");
-    Ok(())
+    let failures = Vec::from_iter(slow.iter().map(|command| format!("`{command}` takes too long")));
+    Ok(Findings { failures, ..Findings::summary(format!("{count} commands, {} too slow", slow.len())) })
 }
 
 fn commands() -> impl Iterator<Item = &'static Row> {
@@ -114,7 +112,7 @@ fn is_example_of(spec: &Row, example: &str) -> bool {
 
 /// It has a key for each of [`TYPES`] except `none`, named `model-TYPE`.
 fn filled(elements: u32, bytes: usize) -> Result<Machine> {
-    let mut machine = Machine::new(16_384);
+    let mut machine = Machine::new();
     machine.run(&format!("setrange model-string {} x", bytes - 1))?;
     machine.run("pfadd model-hyperloglog a")?;
     machine.run("xgroup create model-stream g 0 mkstream")?;

@@ -1,6 +1,5 @@
 //! The requests of a cache: generated from published statistics, or read from a file.
 
-use crate::evict::zipf;
 use crate::load::Random;
 use crema_tests::process::{Context, Failure, Result};
 use std::collections::HashMap;
@@ -130,6 +129,24 @@ impl Trace {
         });
         self.requests.push(Request { action, key, value_bytes: value_bytes.min(MAX_VALUE_BYTES), lifetime_s });
     }
+}
+
+/// The probability of key k is proportional to k^-skew.
+fn zipf(keys: u32, accesses: u32, skew: f64) -> Vec<u32> {
+    let mut sum = 0.0;
+    let up_to: Vec<f64> = (1..=keys)
+        .map(|k| {
+            sum += f64::from(k).powf(-skew);
+            sum
+        })
+        .collect();
+    let mut random = Random::new(0x5EED);
+    (0..accesses)
+        .map(|_| {
+            let at = f64::from(random.below(u32::MAX)) / f64::from(u32::MAX) * sum;
+            up_to.partition_point(|s| *s <= at) as u32
+        })
+        .collect()
 }
 
 #[cfg(test)]

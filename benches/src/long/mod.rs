@@ -61,7 +61,7 @@ fn selected<T: ValueEnum + PartialEq>(some: &[T]) -> Vec<T> {
 
 pub(crate) fn run(args: &Args) -> Result<()> {
     let mut systems = selected(&args.systems);
-    let redis_version = crate::compare::first_line(&args.redis, &["--version"]);
+    let redis_version = crate::programs::first_line(&args.redis, &["--version"]);
     if redis_version.is_none() && args.systems.is_empty() {
         eprintln!("{} is not installed, so it is not measured: see --redis", args.redis);
         systems = vec![System::Crema];
