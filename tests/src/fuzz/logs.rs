@@ -50,7 +50,7 @@ fn replay(case: &mut Case, log: &[Step], mutate: impl Fn(&mut Case, &StateMachin
     let (mut shard, distance) = (shard::empty(), *case.pick(&[2, 4, 16]));
     for step in log {
         let attempts = if case.one_in(distance) { ATTEMPTS } else { 0 };
-        let mutated = (0..attempts).find_map(|_| mutate(case, &shard, step).filter(|entry| !nests_arrays(entry)));
+        let mutated = (0..attempts).find_map(|_| mutate(case, &shard, step));
         let entry = mutated.as_ref().unwrap_or(&step.entry);
         if let Err(error) = shard::apply(&mut shard, entry) {
             let is_batch = matches!(decode_entry(entry).unwrap().body, EntryBody::Batch(_));
@@ -58,19 +58,7 @@ fn replay(case: &mut Case, log: &[Step], mutate: impl Fn(&mut Case, &StateMachin
             return;
         }
     }
-    // Only in these logs is a shard its own source. A snapshot cannot name both values.
-    let has_own_offer = shard.offers().open().any(|offer| shard.offers().accepted(offer.source).is_some());
-    // Only gateways check the version of an operation. Older snapshots have no place for the state of newer ones.
-    if shard.version() == LogVersion::NEWEST && !has_own_offer {
-        shard::restore(&shard::snapshot(&mut shard)).expect("its own snapshot");
-    }
-}
-
-/// A known gap: these operations reply with an array, so they must be alone in a request. Decoding does not check that.
-fn nests_arrays(entry: &[u8]) -> bool {
-    let EntryBody::Batch(requests) = decode_entry(entry).unwrap().body else { return false };
-    let gives_array = |op: Op<'_>| matches!(op, Op::Block(_) | Op::ChangeWaiter(_) | Op::Served(_) | Op::Take(_));
-    requests.iter().any(|request| request.ops.iter().count() > 1 && request.ops.iter().any(gives_array))
+    shard::restore(&shard::snapshot(&mut shard)).expect("its own snapshot");
 }
 
 fn first_request(step: &Step) -> Option<Request<'_>> {
@@ -130,6 +118,31 @@ fn the_latest_log_times_cause_no_overflow() {
     for (log, time) in LOGS.iter().flat_map(|log| [(log, (1 << 63) - 1), (log, 1 << 63), (log, u64::MAX)]) {
         let mut shard = StateMachine::new(ShardInit { log_time: LogTime(time), ..shard::empty().init() });
         log.iter().for_each(|step| _ = shard::apply(&mut shard, &step.entry).unwrap());
+    }
+}
+
+#[test]
+fn a_snapshot_keeps_the_effects_of_operations_that_are_newer_than_their_log() {
+    for log in LOGS.iter() {
+        let mut shard = shard::empty();
+        for step in log {
+            let is_version = matches!(decode_entry(&step.entry).unwrap().body, EntryBody::UseVersion(_));
+            let entry = if is_version { encode_advance(shard::START).to_vec() } else { step.entry.clone() };
+            shard::apply(&mut shard, &entry).unwrap();
+            shard::restore(&shard::snapshot(&mut shard)).expect(&step.request);
+        }
+    }
+}
+
+#[test]
+fn operations_that_reply_with_an_array_are_alone_in_their_request() {
+    let is_of_waiter = |(op, _): &(Op<'_>, _)| matches!(op, Op::Block(_) | Op::ChangeWaiter(_) | Op::Served(_));
+    let blocks = examples("operation ");
+    let ops =
+        Vec::from_iter(blocks.iter().flat_map(|ops| OpsRef::parse(ops).unwrap().with_bytes()).filter(is_of_waiter));
+    assert!(ops.len() >= 3);
+    for (op, bytes) in ops {
+        assert!(OpsRef::parse(&join_ops([bytes; 2].into_iter()).unwrap()).is_err(), "{op:?}");
     }
 }
 

@@ -87,12 +87,13 @@ macro_rules! extras {
                 })*
             }
 
-            /// The oldest version of snapshots that has room for all of this.
+            /// The oldest version of snapshots that has room for all of this. Just after an upgrade, a gateway can send
+            /// an operation that is newer than the version of the log.
             pub(crate) fn snapshot_version(&self) -> u8 {
                 let own: u8 = match self.version {
-                    version if version.at_least(PAUSE_VERSION) => 10,
+                    version if version.at_least(PAUSE_VERSION) || self.paused_until.0 != 0 => 10,
                     version if version.allows_large() => 9,
-                    version if version.at_least(8) => 7,
+                    version if version.at_least(8) || self.headroom != 0 => 7,
                     version if version.at_least(7) => 6,
                     _ => 1 + u8::from(self.last_token != 0),
                 };

@@ -84,7 +84,8 @@ enum Item {
     Offered(Box<ValueOffer>, bool),
     Accepted(LogPlace),
     /// The next items of this value follow.
-    Items(LogPlace),
+    OfferedItems(LogPlace),
+    AcceptedItems(LogPlace),
 }
 
 impl ValueOffer {
@@ -177,7 +178,8 @@ impl Part for Offers {
             to.push(ITEM, &Item::Offered(Box::new(offer.clone()), *has_left));
         }
         self.accepted.keys().for_each(|id| to.push(ITEM, &Item::Accepted(*id)));
-        self.trees().for_each(|(id, tree)| to.push_tree(ITEM, &Item::Items(*id), tree));
+        self.offered.iter().for_each(|(id, offered)| to.push_tree(ITEM, &Item::OfferedItems(*id), &offered.tree));
+        self.accepted.iter().for_each(|(id, tree)| to.push_tree(ITEM, &Item::AcceptedItems(*id), tree));
     }
 
     fn snapshot_version(&self) -> u8 {
@@ -185,16 +187,15 @@ impl Part for Offers {
     }
 
     fn load_item(&mut self, _: u8, item: &Bytes) -> Option<()> {
+        let fill = |tree: &mut Tree, items: &mut ItemRun<'_>| items.for_each(|item| tree.push(item));
         let mut rest = ItemRun(item);
         match take(&mut rest.0).ok()? {
             Item::Offered(offer, has_left) => {
                 self.offered.insert(offer.source, Offered { offer: *offer, tree: Tree::default(), has_left });
             }
             Item::Accepted(id) => self.accept(id, Tree::default()),
-            Item::Items(id) => {
-                let tree = self.offered.get_mut(&id).map(|offered| &mut offered.tree).or(self.accepted.get_mut(&id))?;
-                rest.by_ref().for_each(|item| tree.push(item));
-            }
+            Item::OfferedItems(id) => fill(&mut self.offered.get_mut(&id)?.tree, &mut rest),
+            Item::AcceptedItems(id) => fill(self.accepted.get_mut(&id)?, &mut rest),
         }
         rest.0.is_empty().then_some(())
     }

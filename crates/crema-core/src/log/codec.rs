@@ -87,6 +87,12 @@ fn check_slow(op: &Op<'_>, slow: &mut usize) -> Result<(), CodecError> {
     if *slow > MAX_SHARD_WIDE_OPS { Err(CodecError::TooLarge) } else { Ok(()) }
 }
 
+/// These contain a request, or reply with an array. A kept reply cannot have an array in an array.
+fn stands_alone(op: &Op<'_>) -> bool {
+    matches!(op, Op::CrossShard(_) | Op::UploadChunk(_) | Op::Uploaded(_) | Op::Long(_) | Op::Run(_))
+        || matches!(op, Op::Block(_) | Op::ChangeWaiter(_) | Op::Served(_))
+}
+
 /// Encodes the operations of one request into an ops block.
 ///
 /// # Errors
@@ -166,9 +172,7 @@ impl<'a> OpsRef<'a> {
             let op = Op::decode(&mut rest)?;
             op.check()?;
             check_slow(&op, &mut slow)?;
-            if ops.count > 1
-                && matches!(op, Op::CrossShard(_) | Op::UploadChunk(_) | Op::Uploaded(_) | Op::Long(_) | Op::Run(_))
-            {
+            if ops.count > 1 && stands_alone(&op) {
                 return Err(CodecError::Malformed);
             }
             last = Some(op);
