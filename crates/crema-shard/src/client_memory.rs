@@ -40,6 +40,11 @@ pub(crate) fn has_spare_room(len: usize, capacity: usize) -> bool {
     capacity > 2048 && len < capacity / 4
 }
 
+/// The room for a reply that has needed so many bytes. Its value may grow meanwhile.
+pub(crate) fn with_spare_room(bytes: u64) -> u64 {
+    bytes + bytes / 16
+}
+
 /// The budget of a node.
 #[derive(Debug)]
 pub struct ClientMemory {

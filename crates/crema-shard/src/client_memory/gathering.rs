@@ -3,12 +3,12 @@
 //! Several such replies could fill the memory with parts, and then wait for each other. So they share only a small
 //! *pool*. Beyond it, one client has the *turn*, until its connection has taken the reply.
 
-use super::{Account, Grant};
+use super::{Account, Grant, with_spare_room};
 use crema_core::OpError;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
-/// The pool is this part of the limit. As much again is left for the buffers of connections.
-const POOL_PARTS: u64 = 8;
+/// The pool has an eighth of the limit.
+const POOL_DIVISOR: u64 = 8;
 
 #[derive(Debug, Default)]
 pub(super) struct Gathering(Mutex<State>);
@@ -16,7 +16,7 @@ pub(super) struct Gathering(Mutex<State>);
 #[derive(Debug, Default)]
 struct State {
     pooled: u64,
-    /// The client, and the bytes that it has reserved in its turn.
+    /// The client, and the bytes of its grants outside of the pool.
     turn: Option<(Weak<Account>, u64)>,
 }
 
@@ -24,13 +24,13 @@ struct State {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Stake {
     pooled: u32,
-    has_turn: bool,
+    in_turn: u32,
 }
 
 impl Stake {
-    /// The pool has at most `u32::MAX` bytes, so the sum fits.
+    /// Pool and turn have at most `u32::MAX` bytes, so the sums fit.
     pub(super) fn add(&mut self, other: Stake) {
-        *self = Stake { pooled: self.pooled + other.pooled, has_turn: self.has_turn || other.has_turn };
+        *self = Stake { pooled: self.pooled + other.pooled, in_turn: self.in_turn + other.in_turn };
     }
 }
 
@@ -43,7 +43,8 @@ impl Gathering {
         if stake != Stake::default() {
             let mut state = self.lock();
             state.pooled -= u64::from(stake.pooled);
-            state.turn.take_if(|_| stake.has_turn);
+            state.turn.iter_mut().for_each(|(_, bytes)| *bytes -= u64::from(stake.in_turn));
+            state.turn.take_if(|(_, bytes)| *bytes == 0);
         }
     }
 }
@@ -52,24 +53,24 @@ impl Account {
     /// Reserves memory for one part of a reply. `None`: try again later. Fails if all parts together can never fit.
     pub(crate) fn reserve_part(self: &Arc<Self>, bytes: u64) -> Result<Option<Grant>, OpError> {
         let (limit, mut state) = (self.memory.limit(), self.memory.gathering.lock());
-        let pool = (limit / POOL_PARTS).min(u32::MAX.into());
+        let free = (limit / POOL_DIVISOR).min(u32::MAX.into()).saturating_sub(state.pooled);
+        // So large replies that wait for their turns leave room for small ones.
+        if self.reserved() + bytes <= free / 2 {
+            let Some(mut grant) = self.reserve(bytes) else { return Ok(None) };
+            (grant.stake.pooled, state.pooled) = (bytes as u32, state.pooled + bytes);
+            return Ok(Some(grant));
+        }
         let in_turn = match &state.turn {
             Some((client, before)) if client.as_ptr() == Arc::as_ptr(self) => before + bytes,
-            _ if state.pooled + bytes <= pool => {
-                let Some(mut grant) = self.reserve(bytes) else { return Ok(None) };
-                (grant.stake.pooled, state.pooled) = (bytes as u32, state.pooled + bytes);
-                return Ok(Some(grant));
-            }
             Some(_) => return Ok(None),
             None => bytes,
         };
-        if in_turn > self.memory.max_reply_bytes() {
+        if in_turn > with_spare_room(self.memory.max_reply_bytes()).min(u32::MAX.into()) {
             return Err(OpError::ReplyTooLarge);
         }
-        // The limit falls when the parts arrive, so it takes the last quarter only if it needs that alone.
-        let most = (limit - limit / 4).max(in_turn + state.pooled + pool);
+        let most = limit.max(in_turn + state.pooled + limit / 4);
         let Some(mut grant) = self.reserve_within(bytes, most) else { return Ok(None) };
-        grant.stake.has_turn = state.turn.replace((Arc::downgrade(self), in_turn)).is_none();
+        (grant.stake.in_turn, state.turn) = (bytes as u32, Some((Arc::downgrade(self), in_turn)));
         Ok(Some(grant))
     }
 }
@@ -99,12 +100,24 @@ mod tests {
     }
 
     #[test]
-    fn small_parts_pass_the_client_whose_turn_it_is() {
+    fn a_small_reply_passes_large_ones_that_wait_for_their_turns() {
+        let memory = ClientMemory::new(64 * MB);
+        let large = [(); 20].map(|()| memory.open());
+        let parts =
+            Vec::from_iter(large.iter().cycle().take(400).filter_map(|client| client.reserve_part(MB).unwrap()));
+        assert!(parts.len() < 30 && memory.open().reserve_part(MB / 4).unwrap().is_some());
+    }
+
+    #[test]
+    fn a_turn_lasts_until_its_last_grant_ends_and_forgets_the_others() {
         let memory = ClientMemory::new(64 * MB);
         let (first, other) = (memory.open(), memory.open());
-        let turn = first.reserve_part(20 * MB).unwrap();
-        assert!(other.reserve_part(20 * MB).unwrap().is_none() && other.reserve_part(MB).unwrap().is_some());
-        drop(turn);
+        let mut last = first.reserve_part(20 * MB).unwrap();
+        for _ in 0..10 {
+            drop(last.replace(first.reserve_part(20 * MB).unwrap().unwrap()));
+            assert!(other.reserve_part(20 * MB).unwrap().is_none());
+        }
+        drop(last);
         assert!(other.reserve_part(20 * MB).unwrap().is_some());
     }
 
@@ -113,6 +126,6 @@ mod tests {
         let memory = ClientMemory::new(64 * MB);
         let (client, half) = (memory.open(), memory.max_reply_bytes() / 2);
         let _parts = [(); 2].map(|()| client.reserve_part(half).unwrap().unwrap());
-        assert_eq!(client.reserve_part(MB).unwrap_err(), OpError::ReplyTooLarge);
+        assert_eq!(client.reserve_part(half / 4).unwrap_err(), OpError::ReplyTooLarge);
     }
 }

@@ -63,6 +63,17 @@ enum Long {
     Upload(Upload),
 }
 
+impl Lane {
+    /// Memory for the reply to its first held request. `None`: try again later.
+    fn reserve_for_first(&self, account: &Arc<Account>, bytes: u32) -> Result<Option<Grant>, OpError> {
+        match u64::from(bytes) {
+            bytes if bytes > account.memory().limit() => Err(OpError::ReplyTooLarge),
+            bytes if self.held.front().is_some_and(|read| read.token.is_of_part()) => account.reserve_part(bytes),
+            bytes => Ok(account.reserve(bytes)),
+        }
+    }
+}
+
 impl InFlow {
     /// Writes wait for reads. Reads with a possibly large reply wait for writes. Other reads wait for reads with large
     /// replies.
@@ -298,15 +309,11 @@ impl Lanes {
         if lane.open.reads > lane.open.large_reads {
             return self.waiting_for_memory.push_back(id);
         }
-        let reserve = |account: &Arc<Account>, lane: &Lane| match u64::from(needs) {
-            bytes if bytes > account.memory().limit() => Err(OpError::ReplyTooLarge),
-            bytes if lane.held.front().is_some_and(|read| read.token.is_of_part()) => account.reserve_part(bytes),
-            bytes => Ok(account.reserve(bytes)),
-        };
-        let mut grant = match account.as_ref().map(|account| reserve(account, lane)).transpose() {
-            Ok(Some(None)) => return self.waiting_for_memory.push_back(id),
-            Ok(grant) => grant.flatten(),
-            Err(error) => {
+        let mut grant = match account.as_ref().map(|account| lane.reserve_for_first(account, needs)) {
+            None => None,
+            Some(Ok(None)) => return self.waiting_for_memory.push_back(id),
+            Some(Ok(grant)) => grant,
+            Some(Err(error)) => {
                 lane.needs = None;
                 return self.end_held(flows, id, (ClientResult::Reply(Reply::Error(error)), None), done);
             }
@@ -319,7 +326,7 @@ impl Lanes {
             lane.open.admit(flows, ShardRequest { room: needs, ..read }, grant.take());
             let is_fair =
                 |account: &&Arc<Account>| account.bytes() + u64::from(needs) <= account.memory().fair_share() / 2;
-            grant = account.as_ref().filter(is_fair).and_then(|account| reserve(account, lane).ok()?);
+            grant = account.as_ref().filter(is_fair).and_then(|account| lane.reserve_for_first(account, needs).ok()?);
             if grant.is_none() {
                 break;
             }

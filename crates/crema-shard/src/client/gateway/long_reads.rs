@@ -8,7 +8,7 @@
 use super::flow::STALL;
 use super::flows::Flows;
 use super::write::result_of;
-use crate::client_memory::{Account, Grant};
+use crate::client_memory::{Account, Grant, with_spare_room};
 use crate::effect::{ClientResult, Destination, ShardRequest};
 use crate::message::{Answer, Request, RequestBody};
 use crate::router::Target;
@@ -21,8 +21,6 @@ use std::time::Duration;
 const REPEAT: Duration = Duration::from_millis(400);
 /// After a refusal.
 const BACKOFF: Duration = Duration::from_millis(20);
-/// A reply gets this part more room than it has needed, because its value may grow.
-const SPARE_PARTS: u64 = 16;
 
 #[derive(Default)]
 pub(super) struct LongRead {
@@ -65,7 +63,7 @@ impl LongRead {
             if needs > most {
                 return Err(OpError::ReplyTooLarge);
             }
-            let room = (needs + needs / SPARE_PARTS).min(most / 2).max(needs);
+            let room = with_spare_room(needs).min(most / 2).max(needs);
             self.grant = match account {
                 Some(account) if request.token.is_of_part() => account.reserve_part(room)?,
                 _ => account.and_then(|account| account.reserve_large(room)),

@@ -36,6 +36,7 @@ impl Lanes {
             self.send_cleanup(flows, shard.into(), ops, now);
         }
         self.long.retain(|id| self.all.get(id).is_some_and(|lane| lane.long.is_some()));
+        // The oldest request gets memory first.
         let mut by_deadline = Vec::from_iter(self.long.iter().copied());
         by_deadline.sort_by_cached_key(|id| Some(self.all.get(id)?.held.front()?.deadline));
         for id in by_deadline {
