@@ -37,6 +37,11 @@ const EXEMPT_FOR: Duration = Duration::from_millis(250);
 /// The same while the node delays its write. Its shard may be stuck, and those of the others not.
 const WRITES_FOR: Duration = Duration::from_secs(2);
 
+/// Whether a client with so many bytes is never disconnected for a node that is only slow. So it must not wait to read ahead.
+pub(crate) fn is_modest(bytes: u64, memory: &ClientMemory) -> bool {
+    bytes < 4 * SMALL_CLIENT_BYTES && !memory.is_over()
+}
+
 /// What a client is doing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Stage {
@@ -177,8 +182,9 @@ impl Relief {
     /// And many similar clients that finish their `turns` are only slow.
     fn excuse(&mut self, now: Instant, memory: &ClientMemory, reserved: u64, turns: u64) {
         let replies_wait = self.refused_at.is_some_and(|at| now.duration_since(at) <= ASKS_AGAIN);
-        let are_similar = || self.held.values().all(|bytes| *bytes < memory.limit() / EXCESS_PARTS);
-        if reserved > memory.limit() / 2 || turns > 0 && !replies_wait && are_similar() {
+        let largest = self.held.values().copied().max().unwrap_or(0);
+        let are_slow = turns > 0 && largest < memory.limit() / EXCESS_PARTS || is_modest(largest, memory);
+        if reserved > memory.limit() / 2 || are_slow && !replies_wait {
             self.wait = None;
         }
     }
@@ -443,5 +449,20 @@ mod tests {
         assert_eq!(gone, [1]);
         idle.set_held(0);
         assert!(relief.look(start + 100 * LOOK, &memory, 0, &[]).is_empty() && relief.is_calm(&memory));
+    }
+
+    #[test]
+    fn small_clients_stay_while_a_slow_node_is_within_its_limit() {
+        for (bytes, count, stay) in [(80_000, 40, true), (80_000, 110, false), (MB, 3, false)] {
+            let (memory, began) = (ClientMemory::new(8 * MB), Instant::now());
+            let (all, clients) = (memory.open(), Vec::from_iter((1..=count).map(|id| (id, bytes))));
+            all.set_held(count * bytes);
+            let mut relief = Relief::new(&memory);
+            let keeps_all = |check| {
+                relief.excuse(began + check * LOOK, &memory, 0, 0);
+                relief.look(began + check * LOOK, &memory, count, &clients).is_empty()
+            };
+            assert_eq!((0..200u32).all(keeps_all), stay, "{count} of {bytes}");
+        }
     }
 }

@@ -8,7 +8,7 @@ use crate::clock;
 use crate::resident::CLAIMS;
 use crate::resp::client::Multi;
 use crate::resp::commands::transaction;
-use crate::resp::shortage::Stage;
+use crate::resp::shortage::{Stage, is_modest};
 use crate::resp::size_limits::copies_of;
 use crate::resp::stream::{SESSION_BYTES, UNSENT_BYTES};
 use crema_core::MonoTime;
@@ -240,7 +240,9 @@ impl Connection {
         if self.stuck_at().is_none_or(|at| Instant::now() < at) {
             return false;
         }
-        let must_wait = self.input.is_far_ahead() && self.link.conn.outbox().account().must_wait();
+        let account = self.link.conn.outbox().account();
+        let must_wait =
+            self.input.is_far_ahead() && account.must_wait() && !is_modest(account.bytes(), account.memory());
         self.permission.set_waits(must_wait);
         !must_wait
     }
