@@ -13,6 +13,8 @@ use tokio::time::Instant;
 pub(crate) const BASE: u64 = 32 << 20;
 /// Clients get at least 1/8 of the limit.
 pub(crate) const CLIENT_PARTS: u64 = 8;
+/// The arguments of a script are in its request, its upload, Lua, its command, the write set, the effects and their entry.
+pub(crate) const SCRIPT_COPIES: u64 = 7;
 /// A debug build has far more code. Beyond these bytes, it takes no memory from requests.
 const CODE_BYTES: u64 = if cfg!(debug_assertions) { 20 << 20 } else { BASE };
 /// Smaller requests and replies fit into the memory of clients, with all their copies.
@@ -198,10 +200,10 @@ impl Claims {
         })
     }
 
-    /// The same for further copies of a large request, which may exist twice already.
-    pub(crate) fn wait_for_copies(&self, copies: u64, bytes: u64) -> WorkerClaim<'_> {
-        self.claim_copies(copies + 2, bytes);
-        self.take_room(copies * bytes)
+    /// The same for a large script. The encoded request and its upload exist already.
+    pub(crate) fn wait_for_script(&self, bytes: u64) -> WorkerClaim<'_> {
+        self.claim_copies(SCRIPT_COPIES, bytes);
+        self.take_room((SCRIPT_COPIES - 2) * bytes)
     }
 
     fn take_room(&self, bytes: u64) -> WorkerClaim<'_> {

@@ -20,6 +20,8 @@ pub const MAX_ADDR_BYTES: usize = 260;
 pub const MAX_ZONE_BYTES: usize = 256;
 /// All of a node's memory, in the unit in which heartbeats report the usable part.
 pub const WHOLE_SHARE: u8 = 64;
+/// A huge upload has more than this part of `max_memory`.
+pub(crate) const HUGE_UPLOAD_PARTS: u64 = 16;
 
 /// At most `MAX` elements, so that a small message cannot allocate much memory.
 pub(crate) fn bounded_vec<'de, D: Deserializer<'de>, T: Deserialize<'de>, const MAX: usize>(

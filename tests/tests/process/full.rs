@@ -5,7 +5,8 @@ use crema_tests::process::cluster::Cluster;
 use crema_tests::process::flood::{Flood, Form, full_cache};
 use crema_tests::process::ports::Use;
 use crema_tests::process::resp::{Client, Value, encode};
-use crema_tests::process::{Failure, Keeps, eventually, turn_alone};
+use crema_tests::process::{Failure, Keeps, Scratch, binary, eventually, turn_alone};
+use std::os::unix::fs::PermissionsExt;
 use std::time::{Duration, Instant};
 
 const PATIENCE: Duration = Duration::from_secs(120);
@@ -62,6 +63,28 @@ fn the_memory_of_small_values_is_used_again_for_large_ones_and_an_alert_comes_be
     for_each(&mut client, 0..6_000, &[&set("large", 20_000)]).unwrap();
     assert!(info(&mut client, "used_memory_dataset") > 128 * MB);
     expect(&mut client, &format!("STRLEN small{:040}", 10), Value::Int(960));
+}
+
+#[test]
+fn a_limit_that_is_set_later_returns_free_pages_at_once() {
+    let (_turn, dir) = (turn_alone().unwrap(), Scratch::new().unwrap());
+    let program = dir.path().join("crema");
+    // The allocator alone would keep them for an hour.
+    let script = format!("#!/bin/sh\nMIMALLOC_PURGE_DELAY=3600000 exec {:?} \"$@\"\n", binary::crema().unwrap());
+    std::fs::write(&program, script).unwrap();
+    std::fs::set_permissions(&program, PermissionsExt::from_mode(0o755)).unwrap();
+    let cluster = Cluster::ready_with(&program, Keeps::Memory, 1, 1, &[NO_DEADLINE]).unwrap();
+    let mut client = Client::connect(cluster.addr(1, Use::Redis), PATIENCE).unwrap();
+    let mut wait_for = |command: &str, resident: std::ops::Range<u64>| {
+        for_each(&mut client, 0..1_000, &[command]).unwrap();
+        expect(&mut client, "CONFIG SET maxmemory 512mb", Value::ok());
+        eventually("resident memory", PATIENCE, || match info(&mut client, "used_memory_rss") / MB {
+            now if resident.contains(&now) => Ok(()),
+            now => Err(Failure::new(format!("{now} MB"))),
+        })
+    };
+    wait_for(&set("key", 250_000), 250..1_000).unwrap();
+    wait_for("DEL key#", 0..200).unwrap();
 }
 
 #[test]

@@ -12,8 +12,10 @@ const RESTARTED_VARIABLE: &str = "_CREMA_RESTARTED";
 /// Huge pages make lookups in a large table faster, but a node leaves about 30 MB of them unused.
 const HUGE_PAGES_FROM_BYTES: u64 = 128 << 20;
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Between two returns of free pages: while a large request may free many, and otherwise.
-const RETURN_INTERVALS: (Duration, Duration) = (Duration::from_millis(2), Duration::from_millis(20));
+/// Between two returns of free pages.
+const RETURN_INTERVAL: Duration = Duration::from_millis(50);
+/// The same while a large request may free many.
+const SHORT_RETURN_INTERVAL: Duration = Duration::from_millis(2);
 
 /// mimalloc with limited memory: return free memory at once, not after 1 s, and use no 2 MiB pages.
 const WITH_LIMIT: [(&str, &str); 2] = [(DELAY_VARIABLE, "0"), (HUGE_PAGES_VARIABLE, "0")];
@@ -48,7 +50,7 @@ pub(super) async fn follow_size_and_limit() {
         is_large = is_large || resident::bytes().is_none_or(|bytes| bytes >= HUGE_PAGES_FROM_BYTES);
         allow_huge_pages(is_large && !is_limited);
         returning.take_if(|thread| thread.is_finished());
-        if is_limited && returning.is_none() && std::env::var_os(DELAY_VARIABLE).is_none() {
+        if is_limited && returning.is_none() && std::env::var_os(DELAY_VARIABLE).is_none_or(|delay| delay != "0") {
             // After an error, the next check tries again.
             returning =
                 std::thread::Builder::new().name("crema-pages".to_owned()).spawn(return_pages_while_limited).ok();
@@ -63,7 +65,7 @@ fn return_pages_while_limited() {
     while CLAIMS.limit().is_some() {
         let mut impossible = Vec::<u8>::new();
         std::hint::black_box((impossible.try_reserve_exact(usize::MAX / 4).is_ok(), &impossible));
-        std::thread::sleep(if CLAIMS.recent() > 0 { RETURN_INTERVALS.0 } else { RETURN_INTERVALS.1 });
+        std::thread::sleep(if CLAIMS.recent() > 0 { SHORT_RETURN_INTERVAL } else { RETURN_INTERVAL });
     }
 }
 

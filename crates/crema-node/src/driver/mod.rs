@@ -3,7 +3,7 @@
 //!
 //! ```text
 //!   clients, peers, gossip, admin --Input--> bounded channel
-//!                                                 |  one round: up to 4,096 inputs or 1 ms
+//!                                                 |  one round: up to 1,024 inputs or 1 ms
 //!                                                 v
 //!      Host::handle each -> Tick if due -> poll <-> Persisted, until there are no more effects
 //!                                                 |

@@ -28,10 +28,6 @@ pub(super) const EXTRA_THREAD_DELAY: Duration = Duration::from_millis(2);
 /// An idle thread ends after this time, and frees its interpreter.
 const IDLE: Duration = Duration::from_secs(30);
 
-/// An uploaded script needs so many further copies of its request: in Lua, in its command, in the write set, in its
-/// effects, and in their entry.
-const UPLOAD_COPIES: u64 = 5;
-
 /// A job that waits for an answer looks at its stop signal after this time.
 const STOP_CHECK: Duration = Duration::from_millis(20);
 
@@ -187,7 +183,7 @@ impl Shared {
             });
             // Only the node of its client has claimed memory for it so far.
             let is_large = job.uploaded_bytes() > CLAIMS.large_bytes() && job.runs_scripts();
-            let claim = is_large.then(|| CLAIMS.wait_for_copies(UPLOAD_COPIES, job.uploaded_bytes()));
+            let claim = is_large.then(|| CLAIMS.wait_for_script(job.uploaded_bytes()));
             let result = catch_unwind(AssertUnwindSafe(|| job.run(engine.as_mut(), host))).ok();
             drop(claim);
             if result.is_none() {

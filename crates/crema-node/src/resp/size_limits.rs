@@ -1,6 +1,6 @@
 //! How large a command or a transaction may be, and the errors beyond that. `docs/limits.md` has all limits.
 
-use crate::resident::CLAIMS;
+use crate::resident::{CLAIMS, SCRIPT_COPIES};
 use crema_core::command::{Cmd, DENYOOM, Row, table};
 use crema_core::limits::{MAX_ARGUMENTS, MAX_REQUEST_BYTES, MAX_VALUE_BYTES, PLAIN_REQUEST_BYTES, PLAIN_VALUE_BYTES};
 use crema_core::version::LARGE_VERSION;
@@ -17,8 +17,6 @@ const ARGUMENT_BYTES: usize = 64;
 const REQUEST_PARTS: u64 = 6;
 /// A large request exists so many times at once: encoded, as an upload, and as a value.
 const LEAST_COPIES: u64 = 3;
-/// The arguments of a script are also in Lua, in its commands, and in its effects.
-const MOST_COPIES: u64 = 7;
 /// A script can write only a third of the memory that is left for data.
 const SCRIPT_DATA_COPIES: u64 = 3;
 
@@ -26,7 +24,7 @@ const SCRIPT_DATA_COPIES: u64 = 3;
 /// and a request over several shards has effects.
 pub(crate) fn copies_of(name: &[u8], is_queued: bool) -> u64 {
     match table::command(name) {
-        Some(row) if matches!(row.cmd, Cmd::Scripts(_)) => MOST_COPIES,
+        Some(row) if matches!(row.cmd, Cmd::Scripts(_)) => SCRIPT_COPIES,
         _ if is_queued => LEAST_COPIES + 1,
         Some(row) if row.group != "string" || row.name.starts_with("mset") => LEAST_COPIES + 1,
         _ => LEAST_COPIES,
@@ -89,8 +87,8 @@ impl SizeLimits {
             _ if bytes <= self.unclaimed_bytes => None,
             _ => {
                 let name = name();
-                let copies = Some(copies_of(name, is_queued)).filter(|copies| *copies < MOST_COPIES);
-                let most = (CLAIMS.most() / copies.unwrap_or(MOST_COPIES + SCRIPT_DATA_COPIES))
+                let copies = Some(copies_of(name, is_queued)).filter(|copies| *copies < SCRIPT_COPIES);
+                let most = (CLAIMS.most() / copies.unwrap_or(SCRIPT_COPIES + SCRIPT_DATA_COPIES))
                     .max(self.unclaimed_bytes as u64);
                 // A full node must take the commands that empty it.
                 let may_add = |row: &Row| row.has(DENYOOM) || matches!(row.cmd, Cmd::Scripts(_));

@@ -11,7 +11,7 @@
 //! matters, so limits do not swing.
 
 use super::table::MetaState;
-use crate::limits::WHOLE_SHARE;
+use crate::limits::{HUGE_UPLOAD_PARTS, WHOLE_SHARE};
 use crate::message::Usage;
 use crema_core::{NodeId, ShardId};
 use std::collections::BTreeMap;
@@ -22,8 +22,6 @@ const GROWTH_PARTS: u64 = 16;
 const LAST_PARTS: u64 = 64;
 /// Scripts that empty a full node may exceed its memory for data by this part.
 const OVERDRAFT_PARTS: u64 = 8;
-/// A write of up to this part of the memory waits for rival uploads to leave. A larger one is a rival itself.
-const PATIENT_PARTS: u64 = 12;
 /// Ages that differ by less than the time of two reports count as equal.
 const AGE_SLACK_MS: u64 = 200;
 
@@ -81,7 +79,8 @@ pub fn budgets(
         }
         let (whole, part) = (data_limit(limit), u64::from(share.clamp(1, WHOLE_SHARE)));
         let total = whole / u64::from(WHOLE_SHARE) * part;
-        let least_headroom = headroom(total, &usage, rival_bytes).min(whole / PATIENT_PARTS);
+        // Writes wait for the rivals to leave, unless they are rivals themselves.
+        let least_headroom = headroom(total, &usage, rival_bytes).min(limit / HUGE_UPLOAD_PARTS);
         for (i, mut budget) in shards.into_iter().zip(divide(total, whole, &usage)) {
             budget.headroom = budget.headroom.max(least_headroom);
             budgets[i] = if budgets[i].bytes == 0 { budget } else { budgets[i].within(budget) };

@@ -347,7 +347,7 @@ impl Host {
             return;
         };
         let rival_bytes = crate::client::upload_reports::rival_bytes(cx, now.mono);
-        cx.replicas.hear_rivals(rival_bytes, now.mono);
+        cx.replicas.note_rival_bytes(rival_bytes, now.mono);
         let groups = cx.replicas.divide_memory(state, now, &mut cx.out);
         match state.cluster_version {
             _ if groups.is_empty() => {}

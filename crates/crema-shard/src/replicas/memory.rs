@@ -90,7 +90,9 @@ impl Replicas {
                 state.shared.number(Setting::MaxMemory).or(own).or_else(|| Some(state.nodes.get(&node)?.max_memory));
             (limit.unwrap_or(0), self.memory.shares.get(&node).copied().unwrap_or(WHOLE_SHARE))
         };
-        let budgets = budgets(state, memory_of, |shard| self.usage_of(shard, now), self.memory.rivals.0);
+        // The rivals may be on other nodes. Without eviction, a full node must still refuse writes at once.
+        let rival_bytes = self.options.memory.eviction.map_or(0, |_| self.memory.rivals.0);
+        let budgets = budgets(state, memory_of, |shard| self.usage_of(shard, now), rival_bytes);
         for (i, budget) in budgets.into_iter().enumerate() {
             self.with(ShardId(i as u32), out, |r, _| r.set_budget(budget));
         }
@@ -147,8 +149,8 @@ impl Replicas {
         self.led().any(|led| led.leader.waits_for_memory(led.group))
     }
 
-    /// Takes [`crate::client::upload_reports::rival_bytes`].
-    pub(crate) fn hear_rivals(&mut self, bytes: u64, now: MonoTime) {
+    /// Keeps the recent peak of [`crate::client::upload_reports::rival_bytes`].
+    pub(crate) fn note_rival_bytes(&mut self, bytes: u64, now: MonoTime) {
         let (most, at) = self.memory.rivals;
         if bytes >= most || now.since(at) >= RIVALS_VALID {
             self.memory.rivals = (bytes, now);

@@ -3,13 +3,12 @@
 //! The first chunk of such an upload is a *bid*, which the other gateways see in their replicas, or in the reports of
 //! leaders. The first of the bids goes on, and the others are withdrawn. This only saves memory: no result depends on it.
 
+use crate::limits::HUGE_UPLOAD_PARTS;
 use crema_core::limits::request_limits;
 use crema_core::{UploadId, UploadProgress};
 use std::collections::BTreeMap;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-/// A huge upload has more than this part of `max_memory`.
-const HUGE_PARTS: u64 = 16;
 /// After so many ticks without a chunk, its gateway may be dead or its shard stuck. Others no longer wait for it.
 const STALLED_TICKS: u32 = 60;
 /// In so many ticks, the reports show each earlier bid, and whether it has won.
@@ -19,7 +18,7 @@ const BUDGET_TICKS: u32 = 5;
 
 /// `max_memory` is 0 without a limit.
 pub(crate) fn is_huge(bytes: u64, max_memory: u64) -> bool {
-    max_memory > 0 && bytes > max_memory / HUGE_PARTS
+    max_memory > 0 && bytes > max_memory / HUGE_UPLOAD_PARTS
 }
 
 /// The uploads that a node knows of at a tick.
