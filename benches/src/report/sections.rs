@@ -27,7 +27,7 @@ enum Form {
 }
 
 /// Together they should take at most 18 minutes on two cores.
-pub(super) const SECTIONS: [Section; 11] = [
+pub(super) const SECTIONS: [Section; 10] = [
     Section {
         name: "peers",
         flags: "--only crema,redis,valkey --seconds 1 --rounds 3",
@@ -58,7 +58,6 @@ pub(super) const SECTIONS: [Section; 11] = [
     Section { name: "stages", flags: "--rounds 400", quick_flags: "--rounds 10", form: Form::Cell },
     Section { name: "queues", flags: "--rounds 3", quick_flags: "--rounds 1", form: Form::Cell },
     Section { name: "import", flags: "--megabytes 100", quick_flags: "--megabytes 5 --rounds 1", form: Form::Cell },
-    Section { name: "work", flags: "--elements 200000", quick_flags: "--elements 1000", form: Form::Cell },
 ];
 
 pub(super) fn names() -> [&'static str; SECTIONS.len()] {
