@@ -78,7 +78,8 @@ impl World {
 
     pub(super) fn answer_job(&mut self, node: NodeId, id: JobId, answer: Answer) {
         let process = self.nodes[&node].process;
-        if let Some(mut run) = self.asking.remove(&(node, process, id.shard)) {
+        if let Some(at) = self.asking.iter().position(|(asker, _)| *asker == (node, process, id)) {
+            let (_, mut run) = self.asking.swap_remove(at);
             run.answers.push(answer);
             self.schedule(node, id, run, 100 * US);
         }
@@ -112,7 +113,11 @@ impl World {
             None => self.input(node, HostInput::JobDone(id, Some(result))),
             Some((question, false)) => {
                 run.questions.push(question.clone());
-                self.asking.insert((node, process, id.shard), *run);
+                // Earlier jobs of the replica are abandoned. One of them can still ask, and must not get a later answer.
+                let is_earlier =
+                    |other: JobId| (other.shard, other.replica) == (id.shard, id.replica) && other.number < id.number;
+                self.asking.retain(|((.., other), _)| !is_earlier(*other));
+                self.asking.push(((node, process, id), *run));
                 self.input(node, HostInput::JobAsks(id, question));
             }
             // A replica has changed under the job, so it cannot commit. Any result must be harmless.

@@ -276,8 +276,8 @@ pub struct World {
     pub worker: fn(Job, std::rc::Rc<dyn Shards>) -> JobResult,
     /// The connections whose requests have waited for long work, with the latest deadline in the time of their node.
     pub postponed: BTreeMap<crate::ConnId, crema_core::MonoTime>,
-    /// The jobs that wait for an answer, by node, process and coordinator.
-    asking: BTreeMap<(NodeId, u64, ShardId), jobs::Run>,
+    /// The jobs that wait for an answer, each with its node and process.
+    asking: Vec<((NodeId, u64, crate::JobId), jobs::Run)>,
     observer: Option<Box<dyn Observer>>,
     effects: Effects,
     steps: u64,
@@ -357,7 +357,7 @@ impl World {
             finished: Vec::new(),
             worker: |job, shards| job.run(&mut WithoutScripts, shards),
             postponed: BTreeMap::new(),
-            asking: BTreeMap::new(),
+            asking: Vec::new(),
             deliveries: Vec::new(),
             violations: Vec::new(),
             observer,
