@@ -2,7 +2,7 @@
 
 use crema_core::command::{Caller, OwnedArgs, Parsed, parse};
 use crema_core::{
-    Applied, EntryBuilder, Epoch, Incarnation, LogIndex, LogTime, LogVersion, Outcome, Reply, Seq, SessionId,
+    Applied, EntryBuilder, Epoch, Incarnation, LogIndex, LogTime, LogVersion, Outcome, Progress, Reply, Seq, SessionId,
     SessionTag, ShardInit, SlotRange, StateMachine, WallTime, encode_open_session, encode_ops, encode_use_version,
 };
 use crema_tests::process::{Context, Failure, Result};
@@ -47,8 +47,14 @@ impl Machine {
         self.push(&encode_ops(&ops).context("encoding a command")?);
         let entry = std::mem::replace(&mut self.entry, EntryBuilder::new(NOW, 0)).finish();
         let start = Instant::now();
-        let applied = self.m.apply(LogIndex(self.m.applied().0 + 1), &entry).context("applying an entry")?;
-        Ok((applied, start.elapsed()))
+        // `apply` would copy the entry, which a node does not.
+        let mut progress = self.m.begin(LogIndex(self.m.applied().0 + 1), &entry);
+        loop {
+            match progress.context("applying an entry")? {
+                Progress::Applied(applied) => return Ok((applied, start.elapsed())),
+                Progress::Waits(_) => progress = self.m.resume(),
+            }
+        }
     }
 
     fn push(&mut self, ops: &[u8]) {
