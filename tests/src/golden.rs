@@ -85,6 +85,7 @@ mod collections;
 mod fuzz;
 mod logs;
 mod messages;
+mod offers;
 mod operations;
 
 use messages::*;
@@ -661,6 +662,7 @@ fn examples() -> Examples {
     }
     assert_eq!(with_upload.uploads().map(|upload| upload.total).sum::<u64>(), 300);
     let machines = [
+        ("with offers", offers::with_offers()),
         ("with a stage", with_upload),
         ("with replies and headroom", with_replies),
         ("with a version", with_version),

@@ -12,7 +12,7 @@ pub(crate) const VERSION: &str = env!("CARGO_PKG_VERSION");
 pub(crate) const COMMIT: &str = env!("CREMA_COMMIT");
 
 /// One for each cluster version from 16 on. Only the last one changes, until its release. A test computes it.
-const FINGERPRINTS: [Fingerprint; 1] = [Fingerprint { version: 16, hash: 0x848c_311d_956b_2bd8 }];
+const FINGERPRINTS: [Fingerprint; 1] = [Fingerprint { version: 16, hash: 0x9e5d_682c_4a55_fab9 }];
 
 /// A hash of the golden files of a cluster version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
