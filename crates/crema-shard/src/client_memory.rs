@@ -111,7 +111,8 @@ impl ClientMemory {
 
     /// Most bytes that one client needs for a request or a reply. They can exceed the limit.
     pub fn max_client_bytes(&self) -> u64 {
-        self.max_reply_bytes().max(2 * self.max_request_bytes() as u64) + SPARE_BYTES
+        // A gathered reply has spare room, and as much again from the pool.
+        with_spare_room(with_spare_room(self.max_reply_bytes())).max(2 * self.max_request_bytes() as u64) + SPARE_BYTES
     }
 
     /// Bytes that clients hold now.
