@@ -116,7 +116,7 @@ impl World {
                 // Earlier jobs of the replica are abandoned. One of them can still ask, and must not get a later answer.
                 let is_earlier =
                     |other: JobId| (other.shard, other.replica) == (id.shard, id.replica) && other.number < id.number;
-                self.asking.retain(|((.., other), _)| !is_earlier(*other));
+                self.asking.retain(|((at, _, other), _)| *at != node || !is_earlier(*other));
                 self.asking.push(((node, process, id), *run));
                 self.input(node, HostInput::JobAsks(id, question));
             }
