@@ -206,10 +206,15 @@ pub(crate) fn progress() -> ProgressBar {
 }
 
 /// Tries again after a failure, when the servers have had time to elect leaders.
-fn repeated<T>(attempt: impl Fn() -> Result<T>) -> Result<T> {
+fn repeated<T>(way: &Way, attempt: impl Fn() -> Result<T>) -> Result<T> {
+    if matches!(way.clients, Clients::AnyNode | Clients::OneAddress) {
+        // Crema must hide moving leaders from these clients.
+        return attempt();
+    }
     for _ in 1..ATTEMPTS {
-        if let Ok(done) = attempt() {
-            return Ok(done);
+        match attempt() {
+            Ok(done) => return Ok(done),
+            Err(error) => eprintln!("{}: {error}. It is repeated.", way.name),
         }
         std::thread::sleep(RECOVERY);
     }
@@ -230,7 +235,7 @@ pub(crate) fn fill(load: &Load, servers: &[Servers], ways: &[Way], bar: &Progres
             Servers::Others { .. } => way.targets(own, load.keys)?,
         };
         let plan = load.plan(targets, 16, Duration::ZERO);
-        repeated(|| match runtime.block_on(load::run(&plan, Operation::Fill)).context("the load")?.wrong {
+        repeated(way, || match runtime.block_on(load::run(&plan, Operation::Fill)).context("the load")?.wrong {
             0 => Ok(()),
             wrong => Err(Failure::new(format!("{wrong} keys could not be set"))),
         })
@@ -265,7 +270,7 @@ pub(crate) fn run(
             for i in order {
                 let way = &ways[i];
                 bar.set_message(format!("{}: {}", phase.heading(), way.name));
-                let sample = repeated(|| measure(load, way, &servers[way.servers], *phase, &runtime));
+                let sample = repeated(way, || measure(load, way, &servers[way.servers], *phase, &runtime));
                 samples.entry((*phase, i)).or_default().push(sample.context(format!(
                     "{}: {}",
                     way.name,
@@ -304,7 +309,8 @@ fn measure(
     };
     run(WARM_UP)?;
     let (before, threads_before) = (servers.usage()?, servers.thread_times()?);
-    let measured = run(Duration::from_secs(load.seconds))?;
+    // The system counts processor time in steps of 10 ms, and a low rate needs few of them.
+    let measured = run(Duration::from_secs(load.seconds.max(if rate.is_some() { 2 } else { 1 })))?;
     let after = servers.usage()?;
     let since =
         |(thread, time): (_, Duration)| time.saturating_sub(*threads_before.get(&thread).unwrap_or(&Duration::ZERO));

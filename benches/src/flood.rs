@@ -64,8 +64,9 @@ pub(crate) fn run(args: &Args) -> Result<Findings> {
         for (&mb, loads) in limits.iter().zip(&loads) {
             let mut cluster = full_cache_of(args.nodes, mb, 1_000, &[])?;
             let error = loads[i].1.run(&cluster, "new", mb << 20).err().map(|error| error.to_string());
-            let peak = (1..=args.nodes)
-                .try_fold(0, |most, node| peak(cluster.process(node).pid()).map(|peak| peak.max(most)))?;
+            let peaks = Vec::from_iter((1..=args.nodes).filter_map(|node| peak(cluster.process(node).pid()).ok()));
+            let error = (peaks.len() as u64 != args.nodes).then(|| "a node has ended".to_owned()).or(error);
+            let peak = peaks.into_iter().max().unwrap_or(0);
             let error = error.or_else(|| (peak > promised(mb)).then(|| "more memory than promised".to_owned()));
             cells.push(bold_if(error.is_some(), format!("{:.1}", megabytes(peak))));
             failures.extend(error.map(|error| format!("{name}, with `{mb}mb`: {error}")));

@@ -1,7 +1,7 @@
 //! Time and memory of `crema import`, beside the time in which Redis loads the same file. Then the same of `crema
 //! backup`, and what it costs the writers.
 
-use crate::findings::Findings;
+use crate::findings::{Findings, bold_if};
 use crate::stats::{median, table};
 use crema_tests::compare::{NO_MODEL, Redis};
 use crema_tests::process::cluster::AUTO_SHARDS;
@@ -73,8 +73,9 @@ pub(crate) fn run(args: &Args) -> Result<Findings> {
         backup_rows.push([&[megabytes.to_string()][..], &figures].concat());
         let (load, import) = (median(loads), median(imports));
         summaries.push(format!(
-            "{megabytes} MB: import {import:.1} s (one Redis: {load:.1} s), backup {:.1} s, \
+            "{megabytes} MB: import {} s (one Redis: {load:.1} s), backup {:.1} s, \
              writers keep {:.2} of their rate",
+            bold_if(import > load, format!("{import:.1}")),
             column(0),
             column(2)
         ));
@@ -104,7 +105,7 @@ fn command(cluster: &Cluster, name: &str, file: &Path) -> Result<(f64, u64)> {
     let words = [name, &file.display().to_string(), "--http-addr", &addrs].map(String::from);
     let mut command = Process::spawn(name, cluster.scratch(), &words)?;
     while command.ended()?.is_none() && began.elapsed() < PATIENCE {
-        resident = peak_resident(command.pid()).unwrap_or(resident);
+        resident = crate::soak::peak(command.pid()).unwrap_or(resident);
         std::thread::sleep(SAMPLE_PERIOD);
     }
     match command.ended()? {
@@ -158,10 +159,4 @@ fn backup(cluster: &Cluster, keys: u64, value_bytes: u64) -> Result<[f64; 4]> {
         eprintln!("backup: {alone:.2} s, {took:.2?} beside writers. SET/s: {before:.0}, {during:.0}, {after:.0}");
         Ok([alone, took.as_secs_f64(), 2.0 * during / (before + after), resident as f64 / 1e6])
     })
-}
-
-fn peak_resident(pid: u32) -> Option<u64> {
-    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
-    let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:"))?;
-    Some(line.split_whitespace().next()?.parse::<u64>().ok()? * 1024)
 }

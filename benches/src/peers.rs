@@ -109,7 +109,7 @@ fn one_address(phases: &[Phase], ways: &[Way], outcomes: &BTreeMap<(Phase, usize
     let crema = ways.iter().position(|way| way.ours && matches!(way.clients, Clients::OneAddress))?;
     let others = ways.iter().position(|way| matches!(way.clients, Clients::Of(_)))?..ways.len();
     let names = [crema].into_iter().chain(others.clone()).map(|i| ways[i].name.replace("2 replicas, ", ""));
-    let mut table = Table::new("Commands per second", names);
+    let mut table = Table::new("Commands per second, or the named unit", names);
     for &phase in phases {
         let mut row = |name: String, pick: fn(&Outcome) -> f64, loses: fn(&f64, &f64) -> bool| {
             let own = pick(&outcomes[&(phase, crema)]);

@@ -1,6 +1,6 @@
 //! The time of a pipelined write in each stage of its path, without sockets. See `docs/design/runs.md`.
 
-use crate::findings::Findings;
+use crate::findings::{Findings, bold_if};
 use crate::stats::{median, table};
 use bytes::BytesMut;
 use crema_core::command::{Caller, OwnedArgs, prepare};
@@ -61,7 +61,9 @@ pub(crate) fn run(args: &Args) -> Result<Findings> {
     let names = COMMANDS.map(|command| command.split(' ').next().unwrap_or_default());
     let head = [&["µs for each command", "budget of SET"][..], &names].concat();
     println!("{}", table(&head, &Vec::from_iter(STAGES.into_iter().enumerate().map(row))));
-    let set = STAGES.iter().zip(&columns[0]).map(|((name, budget), time)| format!("{name}: {time:.2} ({budget:.2})"));
+    let set = STAGES.iter().zip(&columns[0]).map(|((name, budget), time)| {
+        format!("{name}: {} ({budget:.2})", bold_if(time > budget, format!("{time:.2}")))
+    });
     Ok(Findings::summary(format!("µs for a `SET` (budget); {}", Vec::from_iter(set).join("; "))))
 }
 

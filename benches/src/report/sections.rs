@@ -48,7 +48,7 @@ pub(super) const SECTIONS: [Section; 10] = [
     },
     Section {
         name: "threads",
-        flags: "--parts shards --counts 1,16,256 --threads 1,2,8 --seconds 1 --rounds 3",
+        flags: "--parts shards --counts 1,16,256,1024 --threads 1,2,8 --seconds 1 --rounds 3",
         quick_flags: "--parts shards --counts 4 --threads 1,2 --seconds 1 --rounds 1",
         form: Form::Plot("Rate and time of the busiest thread"),
     },
