@@ -114,18 +114,24 @@ fn the_page_of_commands_has_the_state_of_each_command_of_redis() {
     let theirs = names.split(' ').map(|name| (name, true));
     let all = BTreeMap::from_iter(table::rows().iter().map(|row| (row.name, false)).chain(theirs));
     let mut page = "# Commands\n\nEach command of Redis 8.8, and the few that only Crema has. [Redis clients](redis.md#differences) has the \
-        differences that\nconcern many commands. A test makes this page from the table of commands.\n\n| Command | State |\n|---|---|\n"
+        differences that\nconcern many commands. A test makes this page from the table of commands.\n\n| State | Commands |\n|---|---|\n"
         .to_owned();
+    let mut same = BTreeMap::<_, Vec<_>>::new();
     for (name, is_in_redis) in all {
+        let shown = format!("`{}`", name.replace('|', " ").to_uppercase());
         let note = |notes: &[(&str, &'static str)], fits: &dyn Fn(&str) -> bool| {
             notes.iter().find(|(names, _)| names.split(' ').any(fits)).map(|(_, note)| *note)
         };
         let state = match (table::named(name.as_bytes()), note(&DIFFERENT, &|known| known == name)) {
             (None, _) => format!("**missing**: {}", note(&MISSING, &|start| name.starts_with(start)).expect(name)),
             (Some(_), Some(note)) => format!("**differs**: {note}"),
-            (Some(_), None) => if is_in_redis { "works" } else { "works; not in Redis" }.to_owned(),
+            (Some(_), None) if !is_in_redis => "works; not in Redis".to_owned(),
+            (Some(row), None) => format!("works ({})", row.group),
         };
-        page += &format!("| `{}` | {state} |\n", name.replace('|', " ").to_uppercase());
+        same.entry(state).or_default().push(shown);
+    }
+    for (state, names) in same.iter().rev() {
+        page += &format!("| {state} | {} |\n", names.join(", "));
     }
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/commands.md");
     if std::env::var_os("CREMA_UPDATE_GOLDEN").is_some() {
