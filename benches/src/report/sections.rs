@@ -26,7 +26,7 @@ enum Form {
     Cell,
 }
 
-/// Together they should take at most 18 minutes on two cores.
+/// In the order of the page.
 pub(super) const SECTIONS: [Section; 10] = [
     Section {
         name: "peers",
