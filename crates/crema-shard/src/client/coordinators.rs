@@ -7,6 +7,7 @@
 //! ```
 
 use super::gateway::Gateway;
+use super::partners::{Partners, RECENT};
 use crate::context::Context;
 use crate::effect::{Destination, Requester, ShardRequest};
 use crate::slot_map::SlotMap;
@@ -19,8 +20,6 @@ use crema_core::{MonoTime, Now, OpsRef, ShardId, Slot};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// Older requests say nothing about the present ones.
-const RECENT: Duration = Duration::from_secs(1);
 /// A connection that always has open requests changes its coordinator no more often, because it must wait for them.
 const LEAST_STAY: Duration = Duration::from_millis(200);
 /// The same after a wait in vain, or an unknown outcome. By default, a leader refuses a request that it has had for so long.
@@ -32,9 +31,7 @@ const EXAMINED_BYTES: usize = 64 * 1024;
 pub(super) struct CoordinatorChoice {
     /// The requesters with open requests, until the poll that has taken their last result ends.
     present: BTreeMap<Requester, Stay>,
-    /// For each shard: the lowest one that a request has used with it, in the present period and in the one before.
-    partners: [BTreeMap<ShardId, ShardId>; 2],
-    period_began: MonoTime,
+    partners: Partners,
     /// When a request last met another one.
     crowded_at: Option<MonoTime>,
     /// Those of the present request.
@@ -123,22 +120,11 @@ impl CoordinatorChoice {
         }
         self.shards.retain(is_free);
         let lowest = *self.shards.iter().min()?;
-        if !is_recent(self.period_began) {
-            let [present, _] = std::mem::take(&mut self.partners);
-            self.partners[1] = if now.mono.since(self.period_began) < 2 * RECENT { present } else { BTreeMap::new() };
-            self.period_began = now.mono;
-        }
-        for shard in &self.shards {
-            self.partners[0].entry(*shard).and_modify(|known| *known = lowest.min(*known)).or_insert(lowest);
-        }
+        self.partners.connect(&self.shards, is_free, now.mono);
         if !self.crowded_at.is_some_and(is_recent) {
             return Some(self.led_here(cx, ops).filter(is_free).unwrap_or(lowest));
         }
-        let partner = |shard: &ShardId| {
-            let partners = self.partners.iter().filter_map(|of_period| of_period.get(shard).copied());
-            partners.min().filter(|partner| partner < shard && is_free(partner))
-        };
-        self.shards.iter().filter_map(|shard| std::iter::successors(Some(*shard), partner).last()).min()
+        self.shards.iter().map(|shard| self.partners.lowest(*shard, is_free)).min()
     }
 
     /// One of its own, or else an idle one on the same nodes as one of them. So the request depends on no further node.

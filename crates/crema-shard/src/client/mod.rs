@@ -13,6 +13,7 @@ mod channels;
 mod coordinators;
 pub(crate) mod gateway;
 mod messages;
+mod partners;
 mod relaxed;
 pub mod request;
 mod routes;
