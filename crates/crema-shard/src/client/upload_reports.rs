@@ -22,7 +22,8 @@ pub(super) fn exchange(cx: &mut Context, now: MonoTime) -> KnownUploads {
             .state
             .as_ref()
             .is_some_and(|state| state.shards.first().is_some_and(|shard| shard.replicas.len() < state.nodes.len()));
-    KnownUploads { all: known(cx, now), max_memory, needs_reports }
+    let has_long_work = cx.long_work.working.all(now).next().is_some();
+    KnownUploads { all: known(cx, now), max_memory, needs_reports, has_long_work }
 }
 
 /// Bytes of the huge uploads beside the largest one. They are mostly bids, which leave soon.

@@ -28,6 +28,8 @@ pub(crate) struct KnownUploads {
     pub(crate) max_memory: u64,
     /// Whether some nodes have no replica of some shards.
     pub(crate) needs_reports: bool,
+    /// Whether any shard does long work, which may be the request of an upload.
+    pub(crate) has_long_work: bool,
 }
 
 #[derive(Default)]
@@ -55,9 +57,10 @@ impl HugeUploads {
 
     pub(super) fn tick(&mut self, known: &KnownUploads) {
         (self.max_memory, self.needs_reports) = (known.max_memory, known.needs_reports);
-        let see = |&UploadProgress { id, arrived, .. }: &UploadProgress| {
+        let see = |&UploadProgress { id, arrived, total }: &UploadProgress| {
+            let may_run = arrived == total && known.has_long_work;
             let same = self.seen.get(&id).filter(|(before, _)| *before == arrived);
-            (id, (arrived, same.map_or(0, |(_, ticks)| ticks.saturating_add(1))))
+            (id, (arrived, same.map_or(0, |(_, ticks)| ticks.saturating_add(u32::from(!may_run)))))
         };
         self.seen = known.all.iter().filter(|upload| self.is_huge(upload.total)).map(see).collect();
         let mut live = self.seen.iter().filter(|(_, (_, ticks))| *ticks < STALLED_TICKS);
@@ -103,7 +106,7 @@ mod tests {
             let mut huge = HugeUploads::default();
             let goes_on = |tick: &u32| {
                 let all = [own].into_iter().chain((*tick < rival_ticks).then(|| bid(2, 1))).collect();
-                huge.tick(&KnownUploads { all, max_memory: 1 << 32, needs_reports: false });
+                huge.tick(&KnownUploads { all, max_memory: 1 << 32, ..KnownUploads::default() });
                 !huge.is_crowded(own.id)
             };
             assert_eq!((0..1_000).find(goes_on), Some(waits));
@@ -117,7 +120,7 @@ mod tests {
             let bids = [1, 2, 3].map(|gateway| bid(gateway, round));
             for (own, wins) in bids.iter().zip(&mut wins) {
                 let mut huge = HugeUploads::default();
-                huge.tick(&KnownUploads { all: bids.into(), max_memory: 1 << 32, needs_reports: false });
+                huge.tick(&KnownUploads { all: bids.into(), max_memory: 1 << 32, ..KnownUploads::default() });
                 *wins += u64::from(huge.decide(own.id));
             }
             assert_eq!(wins.iter().sum::<u64>(), round + 1);

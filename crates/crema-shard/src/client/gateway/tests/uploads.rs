@@ -23,7 +23,7 @@ fn after_first_chunk(max_memory: u64, reply: Reply) -> Rig {
 }
 
 fn see(r: &mut Rig, uploads: &[UploadProgress], max_memory: u64) {
-    r.g.tick_uploads(&KnownUploads { all: uploads.into(), max_memory, needs_reports: false });
+    r.g.tick_uploads(&KnownUploads { all: uploads.into(), max_memory, ..KnownUploads::default() });
 }
 
 /// For each request that it sends now, whether it has bytes of the upload.
@@ -64,6 +64,38 @@ fn a_huge_upload_waits_briefly_for_a_stalled_one_and_for_none_for_ever() {
         let mut r = after_first_chunk(8 * BYTES, Reply::Ok);
         let goes_on = |tick: &u64| {
             see(&mut r, &[upload_of(1, BYTES / 2 + tick * bytes_per_tick)], 8 * BYTES);
+            sent_chunks(&mut r).contains(&true)
+        };
+        assert_eq!((1..2_000).find(goes_on), Some(ticks));
+    }
+}
+
+#[test]
+fn an_upload_asks_again_while_a_worker_may_have_its_rival_and_a_little_longer() {
+    for (working_ticks, asks) in [(0, 51), (100, 151), (u32::MAX, 200)] {
+        let oom = || Reply::Error(OpError::OutOfMemory);
+        let mut r = after_first_chunk(0, oom());
+        see(&mut r, &[upload_of(1, BYTES)], 0);
+        let gives_up = |tick: &u32| {
+            let Some((_, chunk)) = r.sent().into_iter().find(|(_, sent)| sent.size() > SMALL_BYTES) else {
+                return true;
+            };
+            r.answer(chunk.id, Answer::Outcome(Outcome::Reply(oom())));
+            r.g.tick_uploads(&KnownUploads { has_long_work: *tick < working_ticks, ..KnownUploads::default() });
+            false
+        };
+        assert_eq!((0..1_000).find(gives_up), Some(asks));
+        assert_eq!(r.finished(), [(1, ClientResult::Reply(oom()))]);
+    }
+}
+
+#[test]
+fn a_complete_upload_has_not_stalled_while_its_request_may_run() {
+    for (arrived, ticks) in [(BYTES / 2, 61), (BYTES, 260)] {
+        let mut r = after_first_chunk(8 * BYTES, Reply::Ok);
+        let goes_on = |tick: &u64| {
+            let (all, has_long_work) = (vec![upload_of(1, arrived)], *tick <= 200);
+            r.g.tick_uploads(&KnownUploads { all, max_memory: 8 * BYTES, needs_reports: false, has_long_work });
             sent_chunks(&mut r).contains(&true)
         };
         assert_eq!((1..2_000).find(goes_on), Some(ticks));
