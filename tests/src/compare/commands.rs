@@ -410,7 +410,12 @@ impl Commands {
             }
             Command { words, target: text.contains('$').then_some((self.key, self.family.kind)) }
         };
-        template.split("; ").map(command).collect()
+        let mut all = Vec::from_iter(template.split("; ").map(command));
+        // If all its writes overflow, the string still grows. WATCH of Redis 8.8 misses that change.
+        if template.contains("overflow fail") {
+            all.push(Command { words: vec![b"unwatch".into()], target: None });
+        }
+        all
     }
 
     fn any_key(&mut self) -> &'static str {

@@ -229,3 +229,16 @@ fn evalsha_works_at_each_node_after_one_eval_until_a_flush() {
         expect_error(&mut client(&cluster, node), &format!("EVALSHA {sha} {keys}"), &["NOSCRIPT"]);
     }
 }
+
+#[test]
+fn watch_notices_that_an_overflow_has_extended_a_string() {
+    let _turn = turn().unwrap();
+    let cluster = Cluster::ready_keeping(Keeps::Memory, 1, 1, &[NO_DEADLINE]).unwrap();
+    let mut c = client(&cluster, 1);
+    let mut exec = || {
+        let commands = ["WATCH a", "BITFIELD a OVERFLOW FAIL SET u4 190 99", "MULTI", "STRLEN a", "EXEC"];
+        let [.., reply] = commands.map(|command| c.call(command).unwrap());
+        reply
+    };
+    assert_eq!([exec(), exec()], [Value::Nil, Value::Array(vec![Value::Int(25)])]);
+}
