@@ -38,6 +38,8 @@ mod large;
 mod leases;
 #[path = "process/limits.rs"]
 mod limits;
+#[path = "process/local_reads.rs"]
+mod local_reads;
 #[path = "process/memory.rs"]
 mod memory;
 #[path = "process/messages.rs"]

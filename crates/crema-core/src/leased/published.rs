@@ -52,6 +52,7 @@ pub struct Published {
     clock: AtomicI64,
     /// See [`Published::set_clock_is_coarse`].
     clock_is_coarse: AtomicBool,
+    has_lease: AtomicBool,
     used: AtomicBool,
     reads: AtomicU64,
     /// Recent reads, also those without a lease, less their cost.
@@ -80,6 +81,7 @@ impl Published {
             version: AtomicU32::new(crate::version::CLUSTER_VERSION),
             clock: AtomicI64::new(0),
             clock_is_coarse: AtomicBool::new(false),
+            has_lease: AtomicBool::new(false),
             used: AtomicBool::new(false),
             reads: AtomicU64::new(0),
             demand: AtomicI64::new(0),
@@ -133,6 +135,11 @@ impl Published {
         self.clock_is_coarse.store(is_coarse, Ordering::Release);
     }
 
+    /// See [`Published::has_lease`].
+    pub fn set_has_lease(&self, has_lease: bool) {
+        self.has_lease.store(has_lease, Ordering::Relaxed);
+    }
+
     /// The state has all writes that were acknowledged before `issued`, by this node's clock.
     pub fn set_fresh(&self, issued: MonoTime) {
         self.fresh.store(issued.0, Ordering::Release);
@@ -161,6 +168,11 @@ impl Published {
     }
 
     // ---- the readers' side -------------------------------------------------------------------------------------
+
+    /// Whether the cell is open, or will probably open again soon. No result may depend on that.
+    pub fn has_lease(&self) -> bool {
+        self.has_lease.load(Ordering::Relaxed)
+    }
 
     /// Begins a read.
     pub fn begin(&self, op: &Op<'_>) -> Option<Seen> {

@@ -261,30 +261,34 @@ pub(crate) fn refuse_too_large(state: &mut ClientState, error: &str, out: &mut B
     encode::error(out, error.as_bytes());
 }
 
-/// Answers a read from the table that this node's replica publishes. Returns `false` if the driver must answer. That
-/// includes large replies without memory, for which the gateway waits.
-fn read_here(ctx: &Context<'_>, state: &mut ClientState, row: &Row, op: &Op<'_>, out: &mut BytesMut) -> bool {
+/// Answers a read from the table that this node's replica publishes, now or after the earlier results. `None` if the
+/// driver must answer. That includes large replies without memory, for which the gateway waits.
+fn read_here(ctx: &Context<'_>, state: &mut ClientState, row: &Row, op: &Op<'_>, out: &mut BytesMut) -> Option<Plan> {
     // The host must know of a tracked read first.
     if !Published::answers(op) || !state.will_read.is_empty() {
-        return false;
+        return None;
     }
     // Only the shard can let XREAD wait.
     if row.has(BLOCKING) && op.blocking_request().is_some() {
-        return false;
+        return None;
     }
     let shard = op.slot().and_then(|slot| ctx.view.shard_of(slot));
-    let published = shard.and_then(|shard| ctx.view.shard(shard)?.published.as_deref());
+    let published = ctx.view.shard(shard?)?.published.as_deref()?;
     // Without a lease, this counts the demand for one.
-    let Some((published, seen)) = published.and_then(|published| Some((published, published.begin(op)?))) else {
-        return false;
-    };
+    let seen = published.begin(op);
     if !published.is_exact_for(op) && row.format != Format::Seconds {
-        return false;
+        return None;
     }
-    if !ctx.may_read(shard) {
-        state.may_delay = true;
-        return false;
+    let (has_lease, may_read) = (published.has_lease(), ctx.may_read(shard));
+    // A barrier would also hold back the messages of a subscriber.
+    let may_wait = has_lease && state.locality.is_high() && state.subscribed == [0; 2];
+    if !may_read && may_wait && ctx.sequencer.read_waits_elsewhere(ctx.rule(), shard, ctx.view.epoch) {
+        // As a request, it would make the next read wait, too.
+        ctx.front.stats.pipeline_waits.fetch_add(1, Ordering::Relaxed);
+        return Some(Plan::Barrier);
     }
+    (state.locality.has_lease, state.may_delay) = (has_lease, !may_read && seen.is_some());
+    let seen = seen.filter(|_| may_read)?;
     let (from, proto) = (out.len(), state.proto);
     // Copied only once, into the output, and removed if the read does not count.
     let (mut grant, mut fits) = (None, true);
@@ -306,6 +310,9 @@ fn read_here(ctx: &Context<'_>, state: &mut ClientState, row: &Row, op: &Op<'_>,
             format::reply_ref(out, proto, reply, row.format, row.name);
         }
     });
+    if found.is_none() {
+        state.locality.count_unanswerable();
+    }
     let counts = fits && found.is_some_and(|found| published.finish(seen, found.expire_at, (ctx.clock)()));
     if counts {
         state.read += read;
@@ -313,7 +320,7 @@ fn read_here(ctx: &Context<'_>, state: &mut ClientState, row: &Row, op: &Op<'_>,
     } else {
         out.truncate(from);
     }
-    counts
+    counts.then_some(Plan::Replied)
 }
 
 /// The same for a command such as MGET or EXISTS, which has an operation for each key.
@@ -381,7 +388,11 @@ fn for_shards(ctx: &Context<'_>, state: &mut ClientState, command: &Command<'_>,
         (_, Parsed::One(Op::IdleTime(_))) if ctx.sequencer.has_writes() || ctx.sequencer.run().is_some() => {
             return Plan::Barrier;
         }
-        (_, Parsed::One(op)) if read_here(ctx, state, row, op, out) => return Plan::Replied,
+        (_, Parsed::One(op)) => {
+            if let Some(plan) = read_here(ctx, state, row, op, out) {
+                return plan;
+            }
+        }
         (_, Parsed::Each(ops)) if read_together(ctx, state, row, ops, out).is_some() => return Plan::Replied,
         _ => {}
     }

@@ -448,6 +448,7 @@ impl Group {
             own.filter(|lease| self.renewal.allows_lease(&self.raft) && !lease.suspended()).map(|lease| lease.until());
         let until = self.follower_lease.publish_tail(&self.raft, &self.state, now.mono).or(own);
         let Some(machine) = self.data() else { return };
+        machine.published().set_has_lease(own.is_some() || self.follower_lease.is_held());
         match until.filter(|_| caches_are_current && !machine.has_prepared_effects() && !machine.hides_keys()) {
             Some(until) => {
                 let running = self.state.clock.running();

@@ -1,6 +1,7 @@
 //! The state of one client, which only its connection uses.
 
 pub(crate) mod context;
+mod locality;
 mod login;
 mod node_settings;
 mod sent_scripts;
@@ -73,6 +74,7 @@ pub struct ClientState {
     pub grants: Vec<Grant>,
     /// The last command is a read under a lease that must follow open requests. The connection takes it.
     pub(crate) may_delay: bool,
+    pub(crate) locality: locality::Locality,
     /// Of the last plain command, encoded.
     pub operation: Vec<u8>,
     /// The target of the last CLIENT UNBLOCK.
@@ -114,6 +116,7 @@ impl ClientState {
             read: Counts::default(),
             grants: Vec::new(),
             may_delay: false,
+            locality: Default::default(),
             operation: Vec::new(),
             unblocked: Weak::new(),
             parsed: 0,

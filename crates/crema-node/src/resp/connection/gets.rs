@@ -115,6 +115,7 @@ impl GetGroup<'_> {
         if counts.calls > 0 {
             self.input.finish_all(end);
             self.state.command = row.name;
+            self.state.locality.count_local(counts.calls);
             self.state.info.is_paused.store(false, Ordering::Relaxed);
             let counts = Counts { misses: counts.calls - counts.hits, leased: counts.calls, ..counts };
             self.tally.replied(row.name, &self.link.front.stats, self.now, counts);

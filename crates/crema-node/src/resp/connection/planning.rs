@@ -197,6 +197,7 @@ impl Connection {
         let (written, replies) = (out.len(), self.state.replies);
         let (plan, command) = plan(&context, &mut self.state, self.input.args(), out);
         let may_delay = std::mem::take(&mut self.state.may_delay);
+        self.state.locality.count(matches!(plan, Plan::Send(_) | Plan::Join(_)));
         let failed = front.stats.count_if_error(&out[written..]);
         if failed {
             resending::prevent(out, written, &self.link.info, self.link.kind, self.input.is_followed());

@@ -95,8 +95,16 @@ impl Sequencer {
     pub fn may_read(&self, rule: Rule, shard: Option<ShardId>, epoch: Epoch) -> bool {
         let to = shard.map(Destination::Shard);
         (self.unanswered.allows(to, epoch) || planted(Mutant::LeaseReadOvertakes))
-            && !self.between_shards.delays(rule, Load { to, ..Load::default() }, epoch)
-            && self.run.load().is_none_or(|run| run.to != to && !Order::read_waits_for(run, rule, to, epoch))
+            && !self.read_waits_elsewhere(rule, shard, epoch)
+            && self.run.load().is_none_or(|run| run.to != to)
+    }
+
+    /// Whether a read of this shard must follow the results of requests elsewhere.
+    #[inline]
+    pub fn read_waits_elsewhere(&self, rule: Rule, shard: Option<ShardId>, epoch: Epoch) -> bool {
+        let to = shard.map(Destination::Shard);
+        self.between_shards.delays(rule, Load { to, ..Load::default() }, epoch)
+            || self.run.load().is_some_and(|run| Order::read_waits_for(run, rule, to, epoch))
     }
 
     /// The load of the run that still takes commands. Call [`Self::take_run`] before anything else is planned.
