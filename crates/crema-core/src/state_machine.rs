@@ -84,6 +84,8 @@ pub struct Applied {
     pub further_commands: usize,
     /// How many of the commands are single reads. They follow writes of their connections.
     pub reads: usize,
+    /// Whether the outcomes are those of a cross-shard transaction. Its requests may only read, or use other shards.
+    pub is_decision: bool,
     /// Index at which this replica's digest differs from the leader's. The difference is logged and counted.
     pub digest_mismatch: Option<LogIndex>,
     /// Writes that were not executed yet, and the bytes of memory that the leader must get for each.

@@ -135,6 +135,7 @@ impl StateMachine {
         let Decision { job, participants, broken, replies, .. } = decision;
         participants.into_iter().for_each(|shard| self.extras.commits.record(shard, job));
         broken.into_iter().for_each(|chain| self.extras.commits.break_chain(chain));
+        current.result.is_decision = true;
         for (tag, reply) in replies {
             // The job has checked that the session has room.
             let outcome = match (self.extras.sessions.judge(tag, current.index), decode_reply(&current.payload, reply)?)

@@ -224,7 +224,8 @@ impl Group {
                 // With a lease, most of these reads would not enter the log.
                 let writes = (applied.outcomes.len() + applied.further_commands).saturating_sub(applied.reads);
                 self.lending.learn(writes + applied.reads, applied.work);
-                self.published().inspect(|published| published.count_cost(writes));
+                self.published()
+                    .inspect(|published| published.count_cost(if applied.is_decision { 1 } else { writes }));
                 self.source.take_cuts(&mut self.state, &applied.cuts);
                 let (child, is_merge) =
                     (self.data_mut().and_then(StateMachine::take_child), std::mem::take(&mut self.is_merging));
