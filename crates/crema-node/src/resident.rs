@@ -62,28 +62,34 @@ pub(crate) struct Claims {
     /// What running workers may still allocate.
     of_workers: AtomicU64,
     claimed: RecentPeak,
-    /// Data keeps so much room for what the requests store.
-    stored: RecentPeak,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+struct Claim {
+    bytes: u64,
+    /// Data keeps so much room for what the requests store. It must last as long as the bytes do.
+    stored: u64,
 }
 
 /// The most bytes of the last seconds, and their time.
 #[derive(Debug)]
-struct RecentPeak(Mutex<Option<(u64, Instant)>>);
+struct RecentPeak(Mutex<Option<(Claim, Instant)>>);
 
 impl RecentPeak {
-    fn record(&self, bytes: u64) {
-        let mut peak = self.lock();
-        let earlier = peak.map_or(0, |(bytes, _)| bytes);
-        if bytes >= earlier - earlier / 8 {
-            *peak = Some((bytes.max(earlier), Instant::now()));
+    fn record(&self, Claim { bytes, stored }: Claim) {
+        let (mut peak, now) = (self.lock(), Instant::now());
+        let (most, at) = peak.get_or_insert((Claim::default(), now));
+        if bytes >= most.bytes - most.bytes / 8 {
+            *at = now;
         }
+        *most = Claim { bytes: bytes.max(most.bytes), stored: stored.max(most.stored) };
     }
 
-    fn get(&self) -> u64 {
-        self.lock().map_or(0, |(bytes, _)| bytes)
+    fn get(&self) -> Claim {
+        self.lock().map(|(claim, _)| claim).unwrap_or_default()
     }
 
-    fn lock(&self) -> MutexGuard<'_, Option<(u64, Instant)>> {
+    fn lock(&self) -> MutexGuard<'_, Option<(Claim, Instant)>> {
         let mut peak = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         peak.take_if(|(_, at)| at.elapsed() >= HOLD);
         peak
@@ -102,7 +108,7 @@ impl Drop for WorkerClaim<'_> {
 impl Claims {
     pub(crate) const fn new() -> Claims {
         let [limit, fixed, of_workers] = [const { AtomicU64::new(0) }; 3];
-        Claims { limit, fixed, of_workers, claimed: RecentPeak(Mutex::new(None)), stored: RecentPeak(Mutex::new(None)) }
+        Claims { limit, fixed, of_workers, claimed: RecentPeak(Mutex::new(None)) }
     }
 
     pub(crate) fn update(&self, limit: u64, fixed: u64) {
@@ -133,27 +139,25 @@ impl Claims {
 
     /// Asks data to leave room for so many bytes. Repeat it while they are needed.
     fn claim(&self, bytes: u64) {
-        self.claimed.record(bytes);
-        self.stored.record(bytes / 3);
+        self.claimed.record(Claim { bytes, stored: bytes / 3 });
     }
 
     /// The same for so many copies of a request.
     pub(crate) fn claim_copies(&self, copies: u64, bytes: u64) {
-        self.claimed.record(copies * bytes);
-        self.stored.record(bytes + bytes / 2);
+        self.claimed.record(Claim { bytes: copies * bytes, stored: bytes + bytes / 2 });
     }
 
     /// The largest claim of the last seconds.
     pub(crate) fn recent(&self) -> u64 {
-        self.claimed.get()
+        self.claimed.get().bytes
     }
 
     /// What data may have beside the recent claims. It includes room for the value of such a request.
     pub(crate) fn for_data(&self) -> u64 {
-        let overhead = self.limit().unwrap_or(0) / OVERHEAD_PARTS;
+        let (overhead, claim) = (self.limit().unwrap_or(0) / OVERHEAD_PARTS, self.claimed.get());
         self.ceiling()
-            .saturating_sub(BASE + overhead + self.recent())
-            .max(self.fixed.load(Relaxed) + overhead + self.stored.get().min(2 * overhead))
+            .saturating_sub(BASE + overhead + claim.bytes)
+            .max(self.fixed.load(Relaxed) + overhead + claim.stored.min(2 * overhead))
     }
 
     /// Whether the process can allocate so many more bytes now.
@@ -271,5 +275,18 @@ mod tests {
     fn resident_memory_is_known_on_linux() {
         let bytes = bytes().expect("Linux reports it");
         assert!((1 << 20..1 << 40).contains(&bytes), "{bytes}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_worker_that_prolongs_a_claim_also_prolongs_the_room_for_its_value() {
+        let claims = Claims::new();
+        claims.update(256 << 20, 0);
+        claims.claim_copies(4, 56 << 20);
+        tokio::time::advance(HOLD / 2).await;
+        claims.claim(200 << 20);
+        tokio::time::advance(HOLD / 2).await;
+        assert_eq!((claims.recent() >> 20, claims.for_data() >> 20), (224, 96));
+        tokio::time::advance(HOLD / 2).await;
+        assert_eq!((claims.recent(), claims.for_data() >> 20), (0, 236));
     }
 }
