@@ -122,7 +122,8 @@ impl MetaState {
             (range.start != *start).then_some(Change::Split(shard, Slot(*start)))
         };
         let shards = self.by_slot();
-        let pairs = shards.iter().zip(&shards[1..]).filter(|(_, (_, right))| !wanted.contains(&right.range.start));
+        let pairs =
+            shards.iter().zip(shards.iter().skip(1)).filter(|(_, (_, right))| !wanted.contains(&right.range.start));
         wanted
             .iter()
             .filter_map(split)
