@@ -24,8 +24,6 @@ const WINDOW: RangeInclusive<usize> = 2..=32;
 const MAX_DELAY: Duration = Duration::from_millis(15);
 /// An upload waits for the memory of others for at most so many ticks.
 const MAX_REFUSALS: u32 = 200;
-/// The same after they are forgotten. A full node must refuse soon.
-const LATE_REFUSALS: u32 = 30;
 /// A worker still needs the memory of an upload that has left the replicas. So it is forgotten only by this part in
 /// each tick without long work.
 const FADE_PARTS: u64 = 16;
@@ -63,8 +61,6 @@ pub(super) struct Upload {
     /// The shard had no memory for its first chunk. The next tick decides whether it begins again.
     is_refused: bool,
     refusals: u32,
-    /// How often it still asks without a known rival. A refusal can arrive long after its cause.
-    late_refusals: u32,
     /// It is huge, and must win a bid, or wait for so many more ticks.
     bids_for: u32,
     /// Ticks since the shard has taken its bid.
@@ -141,7 +137,6 @@ impl Uploads {
             failure: None,
             is_refused: false,
             refusals: 0,
-            late_refusals: 0,
             bids_for,
             bid_age: 0,
         }
@@ -180,11 +175,8 @@ impl Uploads {
 
     /// Call this with each tick.
     pub(super) fn retry_if_refused(&self, upload: &mut Upload, request: &ShardRequest) {
-        if self.in_replicas > request.ops.len() as u64 / RIVAL_PARTS {
-            upload.late_refusals = LATE_REFUSALS;
-        }
-        if std::mem::take(&mut upload.is_refused) && upload.late_refusals > 0 && upload.refusals < MAX_REFUSALS {
-            upload.late_refusals -= 1;
+        let has_rivals = self.in_replicas > request.ops.len() as u64 / RIVAL_PARTS;
+        if std::mem::take(&mut upload.is_refused) && has_rivals && upload.refusals < MAX_REFUSALS {
             (upload.sent, upload.failure, upload.refusals) = (0, None, upload.refusals + 1);
         }
     }

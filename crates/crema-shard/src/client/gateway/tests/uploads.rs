@@ -71,8 +71,8 @@ fn a_huge_upload_waits_briefly_for_a_stalled_one_and_for_none_for_ever() {
 }
 
 #[test]
-fn an_upload_asks_again_while_a_worker_may_have_its_rival_and_a_little_longer() {
-    for (working_ticks, asks) in [(0, 51), (100, 151), (u32::MAX, 200)] {
+fn an_upload_asks_again_while_a_worker_may_have_its_rival() {
+    for (working_ticks, asks) in [(0, 22), (100, 122), (u32::MAX, 200)] {
         let oom = || Reply::Error(OpError::OutOfMemory);
         let mut r = after_first_chunk(0, oom());
         see(&mut r, &[upload_of(1, BYTES)], 0);
