@@ -48,11 +48,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+/// A longer time between two ticks is a pause of this node, and no wait for long work.
+const MOST_LATE_TICKS: u32 = 10;
+
 /// The unanswered requests of one node.
 #[derive(Default)]
 pub(crate) struct Gateway {
     lanes: Lanes,
     flows: Flows,
+    /// The last call of [`Gateway::postpone`].
+    postponed_at: MonoTime,
 }
 
 impl Gateway {
@@ -89,7 +94,7 @@ impl Gateway {
         now: MonoTime,
         done: &mut Vec<ShardResult>,
     ) -> Option<(Option<NodeId>, Term)> {
-        let ((to, id), Gateway { lanes, flows }) = (ids::destination_of(shard, id), self);
+        let ((to, id), Gateway { lanes, flows, .. }) = (ids::destination_of(shard, id), self);
         let hint = if let Answer::NotLeader { leader, term } = &answer { Some((*leader, *term)) } else { None };
         if ids::is_long_read(id) {
             lanes.take_long_answer(flows, id, answer, now, done);
@@ -201,7 +206,7 @@ impl Gateway {
     /// Ends requests past their deadline, and repeats stalled ones. While large messages are in flight (`busy`), a late
     /// answer does not mean a loss.
     pub(crate) fn tick(&mut self, now: MonoTime, busy: impl Fn(NodeId) -> bool, done: &mut Vec<ShardResult>) {
-        let Gateway { lanes, flows } = self;
+        let Gateway { lanes, flows, .. } = self;
         lanes.expire(flows, now, done);
         for to in Vec::from_iter(flows.active()) {
             let late = flows.expire(to, now);
@@ -215,7 +220,7 @@ impl Gateway {
     }
 
     /// Gives one more `tick` to the requests that wait for long work: for that of these shards, or for a long read or an
-    /// upload of their own lane. Adds their connections to `postponed`.
+    /// upload of their own lane. Adds their connections to `postponed`. Call this with each tick.
     pub(crate) fn postpone(
         &mut self,
         shards: &BTreeSet<ShardId>,
@@ -223,6 +228,8 @@ impl Gateway {
         now: MonoTime,
         postponed: &mut Vec<(ConnId, MonoTime)>,
     ) {
+        // Each tick comes a little late. During a long wait, that would add up to the whole time of a request.
+        let tick = now.since(std::mem::replace(&mut self.postponed_at, now)).clamp(tick, MOST_LATE_TICKS * tick);
         if shards.is_empty() && self.lanes.long_destinations().next().is_none() {
             return;
         }

@@ -101,3 +101,14 @@ fn a_complete_upload_has_not_stalled_while_its_request_may_run() {
         assert_eq!((1..2_000).find(goes_on), Some(ticks));
     }
 }
+
+#[test]
+fn late_ticks_do_not_use_up_the_time_of_an_upload_that_waits() {
+    let (mut r, mut postponed) = (after_first_chunk(8 * BYTES, Reply::Ok), Vec::new());
+    for _ in 0..1_000 {
+        r.later(60);
+        r.g.postpone(&Default::default(), Duration::from_millis(50), r.now, &mut postponed);
+    }
+    let left = postponed.last().map(|(_, deadline)| deadline.since(r.now).as_secs());
+    assert_eq!((r.finished(), left), (vec![], Some(5)));
+}
