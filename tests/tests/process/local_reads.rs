@@ -12,17 +12,17 @@ fn the_reads_behind_a_write_see_it_and_need_no_transaction() {
     let cluster = Cluster::ready_keeping(Keeps::Memory, 3, 8, &[NO_DEADLINE]).unwrap();
     let (mut c, keys, mut count) = (client(&cluster, 1), tag_per_shard(8), 0);
     keys.iter().for_each(|key| expect(&mut c, &format!("SET {key} 0"), Value::ok()));
-    let reads =
-        String::from_iter(keys.iter().map(|key| format!("*2\r\n$3\r\nGET\r\n${}\r\n{key}\r\n", key.len()))).repeat(4);
+    let gets = Vec::from_iter(keys.iter().map(|key| format!("*2\r\n$3\r\nGET\r\n${}\r\n{key}\r\n", key.len())));
+    // Only the leader can answer for the key that has just changed.
+    let pipeline = format!("INCR {}\r\n{}{}", keys[7], gets[7], gets[..7].concat().repeat(4));
     eventually("200 pipelines without a transaction", Duration::from_secs(60), || {
         let before = cluster.counter("crema_wide_requests_total")?;
         for _ in 0..200 {
-            c.send(format!("INCR {}\r\n{reads}", keys[3]).as_bytes()).unwrap();
+            c.send(pipeline.as_bytes()).unwrap();
             count += 1;
             assert_eq!(c.read().unwrap(), Value::Int(count));
-            for read in 0..32 {
-                assert_eq!(c.read().unwrap(), Value::bulk(if read % 8 == 3 { count } else { 0 }.to_string()));
-            }
+            assert_eq!(c.read().unwrap(), Value::bulk(count.to_string()));
+            (0..28).for_each(|_| assert_eq!(c.read().unwrap(), Value::bulk("0")));
         }
         match cluster.counter("crema_wide_requests_total")? - before {
             0 => Ok(()),
