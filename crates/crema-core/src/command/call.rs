@@ -164,6 +164,15 @@ pub enum Parsed<'a> {
     ForNode,
 }
 
+impl<'a> Parsed<'a> {
+    /// `collect` would grow the list step by step, which takes up to three times its memory.
+    pub(crate) fn each(mut ops: impl ExactSizeIterator<Item = Result<Op<'a>, Refused>>) -> Result<Self, Refused> {
+        let mut all = Vec::with_capacity(ops.len());
+        ops.try_for_each(|op| op.map(|op| all.push(op)))?;
+        Ok(Parsed::Each(all))
+    }
+}
+
 /// A command that its caller may send, with a valid number of arguments. Only [`super::prepare`] creates it.
 #[derive(Clone, Copy, Debug)]
 pub struct Command<'a> {
@@ -213,8 +222,7 @@ impl<'a> Command<'a> {
 
     /// For each key from position 1.
     pub(super) fn each<O: Into<Op<'a>>>(&self, op: impl Fn(KeyRef<'a>) -> O) -> Parsing<'a> {
-        let ops = (1..self.args.len()).map(|i| Ok(op(self.key(i)?).into()));
-        Ok(Parsed::Each(ops.collect::<Result<_, Refused>>()?))
+        Parsed::each((1..self.args.len()).map(|i| Ok(op(self.key(i)?).into())))
     }
 
     /// For commands that reply with a sum, which need no list for one key.

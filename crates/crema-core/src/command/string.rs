@@ -101,7 +101,7 @@ fn mset<'a>(call: &Command<'a>) -> Parsing<'a> {
         return Err(wrong_arity(call.row));
     }
     let ops = (1..call.args.len()).step_by(2).map(|i| Ok(Set::plain(call.key(i)?, call.value(i + 1)?).into()));
-    Ok(Parsed::Each(ops.collect::<Result<_, Refused>>()?))
+    Parsed::each(ops)
 }
 
 fn msetnx<'a>(call: &Command<'a>) -> Parsing<'a> {

@@ -62,6 +62,23 @@ impl<'a> CrossShard<'a> {
         if request.len() <= MAX_ENCODED_BYTES { Ok(request.into()) } else { Err(CodecError::TooLarge) }
     }
 
+    /// As [`CrossShard::request`], but in the memory of `ops` if that has room. So a large request needs no further copy.
+    ///
+    /// # Errors
+    /// It is too large.
+    pub fn wrap(coordinator: Option<Slot>, link: Link, ops: Bytes) -> Result<Bytes, CodecError> {
+        if !ops.is_unique() {
+            return CrossShard { coordinator, link, ops: &ops }.request();
+        }
+        let mut head = Vec::with_capacity(HEAD_BYTES);
+        head.extend_from_slice(&REQUEST_START);
+        wire::put(&mut head, &(coordinator, link, ops.len()));
+        let mut request = Vec::from(ops);
+        request.reserve_exact(head.len());
+        request.splice(..0, head);
+        if request.len() <= MAX_ENCODED_BYTES { Ok(request.into()) } else { Err(CodecError::TooLarge) }
+    }
+
     /// The operation of such a request.
     #[inline]
     pub fn of_request(ops: &'a [u8]) -> Option<Self> {
@@ -117,5 +134,22 @@ impl Version<'_> {
     /// real one.
     pub(super) fn list(&self, _: View<'_>, _: &mut Budget) -> Result<Reply, OpError> {
         Ok(Reply::Nil)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn wrapping_gives_the_same_request_without_a_copy() {
+        for (coordinator, link, count) in [(Some(Slot(16_383)), Link::None, 2), (None, Link::Dependent(u64::MAX), 900)]
+        {
+            let ops = crate::encode_ops(&vec![CrossShard::nothing(); count]).unwrap();
+            let (copied, address) = (CrossShard { coordinator, link, ops: &ops }.request().unwrap(), ops.as_ptr());
+            assert_eq!(CrossShard::wrap(coordinator, link, ops.clone()).unwrap(), copied);
+            let wrapped = CrossShard::wrap(coordinator, link, ops).unwrap();
+            assert_eq!((wrapped.as_ptr(), &wrapped), (address, &copied));
+        }
     }
 }

@@ -290,8 +290,11 @@ impl<'j> Runner<'j> {
             JobRequest::declared_slots(&request.ops, |slots| _ = write_set.owners(slots));
             write_set.check().map_err(Unfinished::Failed)?;
         }
-        let ops = OpsRef::trusted(CrossShard::inner(&request.ops)).map_err(|_| OpError::EngineFailed)?;
-        let ops = Vec::from_iter(ops.iter());
+        let block = OpsRef::trusted(CrossShard::inner(&request.ops)).map_err(|_| OpError::EngineFailed)?;
+        // A reply can exist twice, while it moves to the list of the request.
+        crate::task::announce_memory(0, (block.len() * size_of::<(Op<'_>, Reply, Reply)>()) as u64);
+        let mut ops = Vec::with_capacity(block.len());
+        ops.extend(block.iter());
         let reply = match ops[..] {
             [op] if op == CrossShard::nothing() => Reply::Int(0),
             // It only moves elements, and workers must be able to empty a full shard.
@@ -337,7 +340,10 @@ impl<'j> Runner<'j> {
                 self.has_run_script = true;
                 self.count_script(*script);
             } else {
-                replies.append(&mut write_set.execute_each(group));
+                match write_set.execute_each(group) {
+                    all if replies.is_empty() => replies = all,
+                    more => replies.extend(more),
+                }
                 write_set.check().map_err(Unfinished::Failed)?;
             }
             may_overdraw &=

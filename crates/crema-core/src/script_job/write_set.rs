@@ -574,7 +574,8 @@ impl WriteSet {
     /// Executes each operation at its member. Those of one member keep their order. Without a member, an operation
     /// follows all earlier ones.
     fn execute_at<'o>(&self, ops: impl Iterator<Item = (Option<usize>, Op<'o>)>) -> Vec<Reply> {
-        let (mut replies, mut reply_bytes, mut parcels) = (Vec::new(), 0, Parcels::default());
+        let mut replies = Vec::with_capacity(ops.size_hint().0);
+        let (mut reply_bytes, mut parcels) = (0, Parcels::default());
         for (owner, op) in ops {
             if owner.is_none() || !parcels.has_room(&op) {
                 self.send(std::mem::take(&mut parcels), &mut replies, &mut reply_bytes);

@@ -222,7 +222,7 @@ impl<'v> Routing<'v> {
             Some(_) => load,
         };
         let link = if coordinator.is_none() { self.pipeline.link(load) } else { Link::None };
-        Ok((CrossShard { coordinator, link, ops: &ops }.request()?, load))
+        Ok((CrossShard::wrap(coordinator, link, ops)?, load))
     }
 
     /// The slot of the first key, if there is one. Fails if the keys must be together, and are not.
@@ -416,8 +416,7 @@ impl<'v> Routing<'v> {
             answers_values: false,
             ..Load::of(ops, self.view.shard_of(place.slot()).filter(|_| matches!(place, Place::Shard(_))))
         };
-        let block = encode_ops(ops).ok()?;
-        let (placed, placed_load) = self.placed(place, block.clone(), false, load).ok()?;
+        let (placed, placed_load) = self.placed(place, encode_ops(ops).ok()?, false, load).ok()?;
         if !allows_large && !is_plain(&placed) {
             return None;
         }
@@ -431,7 +430,7 @@ impl<'v> Routing<'v> {
                 let width = ops.len().min(self.view.shards.len()) as u32;
                 Request {
                     target: Target::ValidatedRead,
-                    ops: block,
+                    ops: placed.slice_ref(CrossShard::inner(&placed)),
                     load: Load { width, is_cross_shard: true, ..load },
                 }
             }
