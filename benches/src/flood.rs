@@ -20,7 +20,7 @@ pub(crate) struct Args {
 }
 
 /// The large ones are near the limit of a command.
-fn floods(max_memory: usize, nodes: usize) -> [(&'static str, Flood); 13] {
+fn floods(max_memory: usize, nodes: usize) -> [(&'static str, Flood); 14] {
     let large = max_memory / 7;
     [
         ("50 clients, 1,000 `SET`s of 1 KB", Form::Set, 50, 1_000, 1_000),
@@ -32,6 +32,7 @@ fn floods(max_memory: usize, nodes: usize) -> [(&'static str, Flood); 13] {
         ("Two large `GET`s per node", Form::Get, 2 * nodes, 1, large),
         ("A large `HSET` per node", Form::Hset, nodes, large / 1_000, 1_000),
         ("A large `MULTI` per node", Form::Multi, nodes, large / 1_000, 1_000),
+        ("An `MSET` of many short values", Form::Mset, 1, max_memory / 600, 10),
         ("A script with a large argument", Form::Eval, 1, 1, max_memory / 10),
         ("Such scripts beside `SET`s", Form::Mixed, nodes, 1, max_memory / 10),
         ("A script that writes in a loop", Form::Loop, 1, max_memory / 10_000, 1_000),

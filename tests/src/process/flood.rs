@@ -18,6 +18,8 @@ pub enum Form {
     Get,
     /// One `HSET`.
     Hset,
+    /// One `MSET`.
+    Mset,
     /// `SET`s in `MULTI`.
     Multi,
     /// A pipeline of scripts that store their argument.
@@ -66,7 +68,7 @@ pub fn full_cache_of(nodes: u64, max_memory_mb: usize, bytes: usize, flags: &[&s
 }
 
 impl Flood {
-    /// Moves at least `total` bytes. Fails after an error reply or a lost connection.
+    /// Moves at least `total` bytes; `Union` and `Mset` run twice instead. Fails after an error reply or a lost connection.
     pub fn run(self, cluster: &Cluster, prefix: &str, total: usize) -> Result<()> {
         let (value, nodes) = (&vec![b'v'; self.bytes], cluster.running().len() as u64);
         let connect = |i| Client::connect(cluster.addr(i as u64 % nodes + 1, Use::Redis), REPLY).context("connecting");
@@ -78,7 +80,10 @@ impl Flood {
             let members = (first..self.values.min(first + 1_000)).map(|i| format!(" {i} {i:00$}", self.bytes));
             clients[0].call(&format!("ZADD scores{}", String::from_iter(members))).context("storing the members")?;
         }
-        let rounds = if self.form == Form::Union { 2 } else { total.div_ceil(self.clients * self.values * self.bytes) };
+        let rounds = match self.form {
+            Form::Union | Form::Mset => 2,
+            _ => total.div_ceil(self.clients * self.values * self.bytes),
+        };
         std::thread::scope(|scope| {
             let start = |(i, mut client): (usize, Client)| {
                 let flood =
@@ -102,6 +107,7 @@ impl Flood {
             Form::Hset => {
                 vec![[b"HSET", prefix.as_bytes()].into_iter().chain(keys.iter().flat_map(|key| [key, value])).collect()]
             }
+            Form::Mset => vec![[&b"MSET"[..]].into_iter().chain(keys.iter().flat_map(|key| [key, value])).collect()],
             Form::Multi => [vec![&b"MULTI"[..]]].into_iter().chain(sets).chain([vec![&b"EXEC"[..]]]).collect(),
             Form::Eval => keys.iter().map(|key| vec![b"EVAL", SCRIPT, b"1", key, value]).collect(),
             Form::Loop => vec![vec![b"EVAL", LOOP, b"1", prefix.as_bytes(), value, count.as_bytes()]],

@@ -16,9 +16,20 @@ const ARGUMENT_BYTES: usize = 64;
 /// A request that can claim its memory may have this part of `max_memory`, as on an empty node.
 const REQUEST_PARTS: u64 = 6;
 /// A large request exists so many times at once: encoded, as an upload, and as a value.
-const LEAST_COPIES: u64 = 3;
+pub(crate) const LEAST_COPIES: u64 = 3;
 /// A script can write only a third of the memory that is left for data.
 const SCRIPT_DATA_COPIES: u64 = 3;
+/// The memory of a decoded operation and its reply.
+const OPERATION_BYTES: u64 = 96;
+/// Fewer arguments are not worth the lookup of their command.
+const MANY_ARGUMENTS: usize = 1024;
+
+/// The memory beside its copies, for a command such as MGET, MSET or DEL, whose keys become an operation each.
+#[inline]
+pub(crate) fn operation_bytes<'a>(arguments: usize, name: impl FnOnce() -> &'a [u8]) -> u64 {
+    let is_for_keys = || table::command(name()).is_some_and(|row| matches!(row.group, "string" | "generic"));
+    if arguments >= MANY_ARGUMENTS && is_for_keys() { arguments as u64 * OPERATION_BYTES } else { 0 }
+}
 
 /// How often the arguments of a large command exist at once. A replica copies those of collections to parse them,
 /// and a request over several shards has effects.

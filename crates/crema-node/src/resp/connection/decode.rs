@@ -266,6 +266,12 @@ impl Decoder {
         }
     }
 
+    /// The arguments of the command that have arrived.
+    #[inline]
+    pub(crate) fn known_arguments(&self) -> usize {
+        self.ranges.len()
+    }
+
     /// The bytes of the command that is ready.
     pub(crate) fn ready_bytes(&self) -> usize {
         if let Stage::Ready(len) = self.stage { len } else { 0 }

@@ -206,6 +206,12 @@ impl Input {
         self.decoder.known_bytes()
     }
 
+    /// Of the command at the front, so far.
+    #[inline]
+    pub(super) fn known_arguments(&self) -> usize {
+        self.decoder.known_arguments()
+    }
+
     pub(super) fn is_parked(&self) -> bool {
         self.is_parked
     }

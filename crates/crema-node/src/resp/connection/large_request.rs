@@ -6,6 +6,7 @@
 
 use crate::resident::CLAIMS;
 use crate::resp::shared::FrontConfig;
+use crate::resp::size_limits::LEAST_COPIES;
 use crema_core::MonoTime;
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,6 +14,8 @@ use std::time::Duration;
 /// It is refused after so long without its turn, or in its turn without room.
 const TURN_PATIENCE: Duration = Duration::from_secs(60);
 const ROOM_PATIENCE: Duration = Duration::from_secs(5);
+/// So long it also waits for *spare* room: for its operations, and for what other nodes send meanwhile.
+const SPARE_PATIENCE: Duration = Duration::from_secs(1);
 /// Its turn ends so long after it was planned. Its shard may be stuck, and those of the others not.
 const EXECUTES_FOR: Duration = Duration::from_secs(2);
 /// While others wait, its client must send so many bytes in each such time.
@@ -26,12 +29,37 @@ pub(super) enum Admission {
     Refuse,
 }
 
+/// What is known of a request so far.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Size {
+    pub(super) bytes: u64,
+    /// See [`crate::resp::size_limits::operation_bytes`]. In a transaction, of its last command.
+    pub(super) operation_bytes: u64,
+}
+
+impl Size {
+    /// The bytes of one copy, with its share of the operations.
+    #[inline]
+    pub(super) fn weight(self) -> u64 {
+        self.bytes + self.operation_bytes / LEAST_COPIES
+    }
+
+    /// The room that it needs after it has `waited` so long. No eviction can make more than `most`.
+    fn room(self, copies: u64, waited: Duration, most: u64) -> u64 {
+        let wants_spare = waited < SPARE_PATIENCE && copies * self.bytes + self.operation_bytes <= most;
+        // The worker that makes the last copy waits for its own room.
+        (copies - 1) * self.bytes + if wants_spare { self.bytes / 2 + self.operation_bytes } else { 0 }
+    }
+}
+
 pub(super) struct LargeRequest {
     front: Arc<FrontConfig>,
     client: u64,
     place: Option<u64>,
     created: MonoTime,
     lacks_room_since: Option<MonoTime>,
+    /// The sum of its earlier waits for room.
+    waited_before: Duration,
     /// The copies of so many bytes have fitted.
     admitted: u64,
     /// The most of any of its commands.
@@ -49,6 +77,7 @@ impl LargeRequest {
             place: None,
             created: now,
             lacks_room_since: None,
+            waited_before: Duration::ZERO,
             admitted: 0,
             copies: 0,
             planned: None,
@@ -56,8 +85,9 @@ impl LargeRequest {
         }
     }
 
-    /// The connection has `received` of at least so many `bytes`.
-    pub(super) fn admit(&mut self, received: usize, bytes: u64, copies: u64, now: MonoTime) -> Admission {
+    /// The connection has `received` so many of its bytes.
+    pub(super) fn admit(&mut self, received: usize, size: Size, copies: u64, now: MonoTime) -> Admission {
+        let bytes = size.bytes;
         if let Some(planned) = self.planned {
             CLAIMS.claim_copies(self.copies, self.admitted);
             if now.since(planned) >= EXECUTES_FOR {
@@ -75,13 +105,14 @@ impl LargeRequest {
         let waited = self.lacks_room_since.map_or(Duration::ZERO, |since| now.since(since));
         // Data does not give way to a silent client. It gives more with each second, because others hold memory, too.
         if !self.is_slow(now) {
-            CLAIMS.claim_copies(self.copies + waited.as_secs(), bytes);
+            CLAIMS.claim_copies(self.copies + waited.as_secs(), size.weight());
         }
-        // The worker that makes the last copy waits for its own room.
-        let fits = || CLAIMS.fits(((self.copies - 1) * bytes).saturating_sub(received as u64));
+        let room = size.room(self.copies, self.waited_before + waited, CLAIMS.most());
+        let fits = || CLAIMS.fits(room.saturating_sub(received as u64));
         if bytes > self.admitted && (self.copies * bytes > CLAIMS.most() || fits()) {
             // Further arguments need no check each.
             self.admitted = bytes + bytes / 32;
+            self.waited_before += waited;
         }
         self.lacks_room_since = (bytes > self.admitted).then(|| self.lacks_room_since.unwrap_or(now));
         match self.lacks_room_since {
@@ -141,7 +172,7 @@ mod tests {
 
     /// Without bytes, it claims nothing from the other tests of this process.
     fn admit(request: &mut LargeRequest, after: Duration) -> Admission {
-        request.admit(0, 0, 1, MonoTime(0).after(after))
+        request.admit(0, Size::default(), 1, MonoTime(0).after(after))
     }
 
     #[test]
@@ -152,6 +183,23 @@ mod tests {
         for (after, expected) in [(EXECUTES_FOR / 2, Admission::Wait), (EXECUTES_FOR, Admission::Read)] {
             assert_eq!([admit(&mut stuck, after), admit(&mut next, after)], [Admission::Wait, expected]);
         }
+    }
+
+    #[test]
+    fn spare_room_delays_a_request_but_is_no_reason_to_refuse_it() {
+        let size = Size { bytes: 4, operation_bytes: 24 };
+        assert_eq!([Duration::ZERO, ROOM_PATIENCE].map(|waited| size.room(3, waited, 36)), [34, 8]);
+        assert_eq!(size.room(3, Duration::ZERO, 35), 8, "no eviction can make it");
+        assert_eq!(3 * size.weight(), 36);
+    }
+
+    #[test]
+    fn keys_count_as_operations_and_elements_do_not() {
+        let counts = |name: &str| crate::resp::size_limits::operation_bytes(50_000, || name.as_bytes()) > 0;
+        assert_eq!(
+            ["MGET", "mset", "del", "exists", "sadd", "hset"].map(counts),
+            [true, true, true, true, false, false]
+        );
     }
 
     #[test]

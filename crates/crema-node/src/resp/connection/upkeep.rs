@@ -2,14 +2,14 @@
 
 use super::Connection;
 use super::input::{KEPT_BUFFER, MIN_READ};
-use super::large_request::{Admission, LargeRequest};
+use super::large_request::{Admission, LargeRequest, Size};
 use super::phase::{Pause, Phase};
 use crate::clock;
 use crate::resident::CLAIMS;
 use crate::resp::client::Multi;
 use crate::resp::commands::transaction;
 use crate::resp::shortage::{Stage, is_modest};
-use crate::resp::size_limits::copies_of;
+use crate::resp::size_limits::{copies_of, operation_bytes};
 use crate::resp::stream::{SESSION_BYTES, UNSENT_BYTES};
 use crema_core::MonoTime;
 use std::ops::RangeInclusive;
@@ -81,9 +81,12 @@ impl Connection {
     #[inline]
     pub(super) fn lacks_memory(&mut self, now: MonoTime) -> bool {
         let queued = self.state.multi.as_ref().map_or(0, Multi::bytes);
-        let bytes = (queued + self.input.known_bytes()) as u64;
-        let may_go_on = if self.large.is_some() || bytes > CLAIMS.large_bytes() {
-            self.admit_large(queued + self.input.bytes().len(), bytes, now)
+        let size = Size {
+            bytes: (queued + self.input.known_bytes()) as u64,
+            operation_bytes: operation_bytes(self.input.known_arguments(), || self.input.name()),
+        };
+        let may_go_on = if self.large.is_some() || size.weight() > CLAIMS.large_bytes() {
+            self.admit_large(queued + self.input.bytes().len(), size, now)
         } else {
             let more = (COPIES * self.input.lacking()) as u64;
             self.permission.ask(self.link.conn.outbox().account(), more, self.stage())
@@ -97,10 +100,10 @@ impl Connection {
     }
 
     #[cold]
-    fn admit_large(&mut self, received: usize, bytes: u64, now: MonoTime) -> bool {
+    fn admit_large(&mut self, received: usize, size: Size, now: MonoTime) -> bool {
         let new = || Box::new(LargeRequest::new(self.link.front.clone(), self.link.info.id, now));
         let large = self.large.get_or_insert_with(new);
-        let admission = large.admit(received, bytes, copies_of(self.input.name(), self.state.multi.is_some()), now);
+        let admission = large.admit(received, size, copies_of(self.input.name(), self.state.multi.is_some()), now);
         // Otherwise client after client would get so far, and hold as much.
         let keeps_turn = large.claimed() == 0 && received > KEPT_BUFFER;
         self.permission.rest(if keeps_turn { Stage::Writing } else { Stage::Replying });
