@@ -66,7 +66,7 @@ spec:
               app: crema
       containers:
         - name: crema
-          image: crema:0.2.0-dev
+          image: crema:0.2.0
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
