@@ -32,7 +32,7 @@ fn floods(max_memory: usize, nodes: usize) -> [(&'static str, Flood); 14] {
         ("Two large `GET`s per node", Form::Get, 2 * nodes, 1, large),
         ("A large `HSET` per node", Form::Hset, nodes, large / 1_000, 1_000),
         ("A large `MULTI` per node", Form::Multi, nodes, large / 1_000, 1_000),
-        ("An `MSET` of many short values", Form::Mset, 1, max_memory / 600, 10),
+        ("An `MSET` of many short values", Form::Mset, 1, max_memory / 800, 10),
         ("A script with a large argument", Form::Eval, 1, 1, max_memory / 10),
         ("Such scripts beside `SET`s", Form::Mixed, nodes, 1, max_memory / 10),
         ("A script that writes in a loop", Form::Loop, 1, max_memory / 10_000, 1_000),
