@@ -95,6 +95,8 @@ pub const SPECULATION_VERSION: u32 = 16;
 pub const OFFER_VERSION: u32 = 16;
 /// Leaders report their huge uploads to all nodes.
 pub const UPLOAD_REPORT_VERSION: u32 = 16;
+/// RESTORE, and ZADD with many members, keep the scores of -0 that Redis keeps.
+pub const NEGATIVE_ZERO_VERSION: u32 = 16;
 
 /// For the tables of operations and commands, which do not compile with another number.
 pub(crate) const fn known(version: u32) -> u32 {

@@ -17,6 +17,7 @@ use crate::LogVersion;
 use crate::operation::expiry::EntryTime;
 use crate::operation::rdb::file::Flavour;
 use crate::operation::rdb::types::*;
+use crate::version::NEGATIVE_ZERO_VERSION;
 use body::{Body, Input};
 use packed::{Packed, Packing};
 use std::borrow::Cow;
@@ -106,8 +107,14 @@ pub(in crate::operation) fn decode(
     let mut input = Input { rest: body, max_string_bytes: version.max_value_bytes(), room, work };
     let [code] = input.array()?;
     let collection = match kind_of(code, version) {
-        Some(kind) => Builder { code, collection: Collection::new(kind), time, has_expired_fields: false }
-            .read(&mut input, version)?,
+        Some(kind) => Builder {
+            code,
+            collection: Collection::new(kind),
+            time,
+            has_expired_fields: false,
+            negative_zeros: Vec::new(),
+        }
+        .read(&mut input, version)?,
         None => streams::decode(code, &mut input, time, version)?,
     };
     require(input.rest.is_empty()).map(|()| collection)
@@ -137,6 +144,8 @@ struct Builder {
     collection: Collection,
     time: EntryTime,
     has_expired_fields: bool,
+    /// Members whose score of -0 became 0, because the sorted set was still a listpack.
+    negative_zeros: Vec<Vec<u8>>,
 }
 
 impl Builder {
@@ -167,6 +176,11 @@ impl Builder {
             LIST_ZIPLIST | HASH_ZIPLIST | SORTED_SET_ZIPLIST => self.read_packed(input, Packing::Ziplist),
             _ => self.read_packed(input, Packing::Listpack),
         }?;
+        if version.at_least(NEGATIVE_ZERO_VERSION) && sorted_set::has_index(&self.collection) {
+            for member in &self.negative_zeros {
+                sorted_set::insert(&mut self.collection, member, -0.0);
+            }
+        }
         require(!self.collection.is_empty() || self.has_expired_fields).map(|()| self.collection)
     }
 
@@ -238,7 +252,11 @@ impl Builder {
     }
 
     fn add_scored(&mut self, member: &[u8], score: f64) -> Done {
-        require(!score.is_nan() && sorted_set::insert(&mut self.collection, member, score))
+        require(!score.is_nan() && sorted_set::insert(&mut self.collection, member, score))?;
+        if score == 0.0 && score.is_sign_negative() && !sorted_set::has_index(&self.collection) {
+            self.negative_zeros.push(member.to_vec());
+        }
+        Ok(())
     }
 
     /// The expiry is wall time.

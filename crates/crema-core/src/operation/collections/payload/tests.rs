@@ -45,6 +45,19 @@ fn payloads_of_redis_are_restored_and_dumped_again() {
 }
 
 #[test]
+fn a_score_of_minus_zero_is_restored_unless_the_set_becomes_a_listpack() {
+    for others in [vec!["x".repeat(70)], Vec::from_iter((0..128).map(|i| i.to_string()))] {
+        let mut shard = Shard::new();
+        shard.run(&format!("zadd k 1 {} -0 a", others.join(" 1 ")));
+        dump_and_restore(&mut shard);
+        shard.expect("zscore k a -> -0");
+        shard.run(&format!("zrem k {}", others[0]));
+        dump_and_restore(&mut shard);
+        shard.expect("zscore k a -> 0");
+    }
+}
+
+#[test]
 fn the_types_of_redis_2_and_valkey_9_need_cluster_version_13() {
     let time = EntryTime::new(LogTime(1), 0);
     for (_, hex) in from_redis().rev().take(4) {

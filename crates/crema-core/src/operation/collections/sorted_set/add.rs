@@ -46,11 +46,15 @@ impl AddOptions {
     /// Sets scores in the command's first key, and replies with a count.
     pub(crate) fn add(&self, call: &mut Call<'_>, db: &mut Writing<'_, '_>, members: &[Scored<'_>]) -> Done {
         call.work.lookups(2 * members.len())?;
+        let keeps_sign = db.read().version.at_least(crate::version::NEGATIVE_ZERO_VERSION);
         db.update(call.arg(1), SORTED_SET, Event::Zadd, |set| {
             let mut count = 0;
             for &(member, score) in members {
                 let old = score_of(set, member);
                 if self.allow(old, score) && old != Some(score) {
+                    if keeps_sign && score == 0.0 && score.is_sign_negative() {
+                        layout::expect_members(set, members.len());
+                    }
                     layout::put(set, member, old, score);
                     count += i64::from(old.is_none() || self.counts_changes);
                 }

@@ -16,7 +16,7 @@ const MAX_SMALL_MEMBER_BYTES: usize = 64;
 /// A member and its score.
 pub(crate) type Scored<'a> = (&'a [u8], f64);
 
-pub(super) fn has_index(set: &Collection) -> bool {
+pub(crate) fn has_index(set: &Collection) -> bool {
     set.encoding() == Encoding::Skiplist
 }
 
@@ -99,8 +99,7 @@ pub(super) fn put(set: &mut Collection, member: &[u8], old: Option<f64>, score: 
     if let Some(old) = old {
         remove_from_order(set, member, old);
     } else if !has_index(set) && (set.len() >= MAX_SMALL_LEN || member.len() > MAX_SMALL_MEMBER_BYTES) {
-        let small = set.restart(Encoding::Skiplist);
-        fill(set, &members(&small).collect::<Vec<_>>());
+        add_index(set);
     }
     if has_index(set) {
         set.set(&index_key(member), &pack(score));
@@ -108,6 +107,18 @@ pub(super) fn put(set: &mut Collection, member: &[u8], old: Option<f64>, score: 
     } else {
         insert_small(set, rank_of(set, member, score), (member, score));
     }
+}
+
+/// Redis gives up a listpack before a command with too many members adds the first.
+pub(super) fn expect_members(set: &mut Collection, count: usize) {
+    if count > MAX_SMALL_LEN && !has_index(set) {
+        add_index(set);
+    }
+}
+
+fn add_index(set: &mut Collection) {
+    let small = set.restart(Encoding::Skiplist);
+    fill(set, &members(&small).collect::<Vec<_>>());
 }
 
 fn insert_small(set: &mut Collection, rank: usize, (member, score): Scored<'_>) {

@@ -18,7 +18,9 @@ mod score;
 mod tests;
 
 pub(super) use add::AddOptions;
-pub(super) use layout::{Scored, compare, count_below, insert, items_with_index, len, members, members_at, score_of};
+pub(super) use layout::{
+    Scored, compare, count_below, has_index, insert, items_with_index, len, members, members_at, score_of,
+};
 pub(super) use score::{count_parsing, parse_score};
 
 use super::members::{Scan, random_ranks};

@@ -60,3 +60,14 @@ fn removing_nearly_all_members_takes_little_work() {
     assert!(members(&set).eq([(&b"0"[..], 0.0), (b"999", 999.0)]));
     assert_eq!((score_of(&set, b"5"), score_of(&set, b"999")), (None, Some(999.0)));
 }
+
+#[test]
+fn zadd_with_too_many_members_for_a_listpack_keeps_a_first_score_of_minus_zero() {
+    for (before, others, score) in [("del k", 127, "0"), ("del k", 128, "-0"), ("zadd k 5 a", 128, "-0")] {
+        let mut shard = Shard::new();
+        shard.run(before);
+        shard.run(&format!("zadd k -0 a{}", String::from_iter((0..others).map(|i| format!(" 1 {i}")))));
+        shard.expect(&format!("zscore k a -> {score}"));
+        shard.expect(&format!("zcard k -> {}", others + 1));
+    }
+}
