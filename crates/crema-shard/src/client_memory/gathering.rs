@@ -50,6 +50,11 @@ impl Gathering {
 }
 
 impl Account {
+    /// Whether its reservations would fit into the pool.
+    pub(crate) fn has_reserved_little(&self) -> bool {
+        self.reserved() <= self.memory.limit() / POOL_DIVISOR
+    }
+
     /// Reserves memory for one part of a reply. `None`: try again later. Fails if all parts together can never fit.
     pub(crate) fn reserve_part(self: &Arc<Self>, bytes: u64) -> Result<Option<Grant>, OpError> {
         let (limit, mut state) = (self.memory.limit(), self.memory.gathering.lock());

@@ -21,6 +21,9 @@ use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+/// So long a read waits beyond its deadline for the memory of its reply, while other clients read theirs.
+pub(super) const MEMORY_PATIENCE: Duration = Duration::from_secs(60);
+
 type LaneId = (Requester, Destination);
 
 /// The lanes with requests.
@@ -44,6 +47,8 @@ struct Lane {
     held: VecDeque<ShardRequest>,
     /// Bytes that the first held request waits for.
     needs: Option<u32>,
+    /// How long it has waited for memory since a read last got some.
+    waited: Duration,
     /// What the first held request does meanwhile.
     long: Option<Box<Long>>,
 }
@@ -64,6 +69,22 @@ enum Long {
 }
 
 impl Lane {
+    /// Returns whether the deadlines of its held requests move by this tick.
+    fn tick(&mut self, tick: Duration, now: MonoTime, holds_little: impl FnOnce() -> bool) -> bool {
+        let (has_work, lacks_memory) = match self.long.as_deref_mut() {
+            Some(Long::Read(read)) => (read.goes_on(tick, now), read.lacks_memory()),
+            // Each chunk has a deadline.
+            Some(Long::Upload(_)) => (true, false),
+            // Behind an open read, it may wait for the shard instead.
+            None => (false, self.needs.is_some() && self.open.reads == 0),
+        };
+        if lacks_memory {
+            self.waited += tick;
+        }
+        // Others may wait for what its client has reserved, and only the deadline frees that.
+        has_work || lacks_memory && self.waited < MEMORY_PATIENCE && holds_little()
+    }
+
     /// Memory for the reply to its first held request. `None`: try again later.
     fn reserve_for_first(&self, account: &Arc<Account>, bytes: u32) -> Result<Option<Grant>, OpError> {
         match u64::from(bytes) {
@@ -219,7 +240,12 @@ impl Lanes {
         (result, grant): (ClientResult, Option<Grant>),
         done: &mut Vec<ShardResult>,
     ) {
-        let Some(first) = self.all.get_mut(&id).and_then(|lane| lane.held.pop_front()) else { return };
+        let Some((first, lane)) = self.all.get_mut(&id).and_then(|lane| Some((lane.held.pop_front()?, lane))) else {
+            return;
+        };
+        if grant.is_some() {
+            lane.waited = Duration::ZERO;
+        }
         self.in_flight -= 1;
         if result.is_failure() {
             self.chains.take_result(first.requester, &first.ops, &result);
@@ -318,7 +344,7 @@ impl Lanes {
                 return self.end_held(flows, id, (ClientResult::Reply(Reply::Error(error)), None), done);
             }
         };
-        lane.needs = None;
+        (lane.needs, lane.waited) = (None, Duration::ZERO);
         // The next replies probably have the same size. Reserves memory for them within a fair share.
         while lane.held.front().is_some_and(|next| !next.write)
             && let Some(read) = lane.held.pop_front()
@@ -353,7 +379,12 @@ impl Lanes {
         }
     }
 
-    /// Shows the deadlines of the held requests that wait for long work: at a `delayed` destination, or in their lane.
+    pub(super) fn lacks_memory(&self) -> bool {
+        !self.waiting_for_memory.is_empty()
+    }
+
+    /// Shows the deadlines of the held requests that wait for memory, or for long work: at a `delayed` destination, or in
+    /// their lane.
     pub(super) fn postpone(
         &mut self,
         delayed: &BTreeSet<Destination>,
@@ -362,13 +393,10 @@ impl Lanes {
         postpone: &mut impl FnMut(Requester, &mut MonoTime),
     ) {
         for ((requester, to), lane) in &mut self.all {
-            let goes_on = match lane.long.as_deref_mut() {
-                Some(Long::Read(read)) => read.goes_on(tick, now),
-                // Each chunk has a deadline.
-                Some(Long::Upload(_)) => true,
-                None => false,
-            };
-            if goes_on || delayed.contains(to) {
+            let account = || self.accounts.get(&requester.client()?);
+            if lane.tick(tick, now, || account().is_some_and(|account| account.has_reserved_little()))
+                || delayed.contains(to)
+            {
                 lane.held.iter_mut().for_each(|request| postpone(*requester, &mut request.deadline));
             }
         }

@@ -93,6 +93,10 @@ impl LongRead {
         Ok(Some((to.node, Request { shard: request.to.receiver(), id, body, splits: flows.splits(request.to) })))
     }
 
+    pub(super) fn lacks_memory(&self) -> bool {
+        self.needs.is_some()
+    }
+
     pub(super) fn awaits(&self, id: u64) -> bool {
         self.sent.as_ref().is_some_and(|sent| sent.id == id)
     }

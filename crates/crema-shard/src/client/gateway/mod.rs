@@ -220,7 +220,8 @@ impl Gateway {
     }
 
     /// Gives one more `tick` to the requests that wait for long work: for that of these shards, or for a long read or an
-    /// upload of their own lane. Adds their connections to `postponed`. Call this with each tick.
+    /// upload of their own lane. The same for those that wait for memory. Adds their connections to `postponed`. Call this
+    /// with each tick.
     pub(crate) fn postpone(
         &mut self,
         shards: &BTreeSet<ShardId>,
@@ -230,7 +231,7 @@ impl Gateway {
     ) {
         // Each tick comes a little late. During a long wait, that would add up to the whole time of a request.
         let tick = now.since(std::mem::replace(&mut self.postponed_at, now)).clamp(tick, MOST_LATE_TICKS * tick);
-        if shards.is_empty() && self.lanes.long_destinations().next().is_none() {
+        if shards.is_empty() && self.lanes.long_destinations().next().is_none() && !self.lanes.lacks_memory() {
             return;
         }
         let mut latest = BTreeMap::new();

@@ -10,6 +10,7 @@ use crema_core::operation::cross_shard::{CrossShard, Link};
 use crema_core::{OpError, Outcome, Reply};
 
 mod batches;
+mod memory;
 mod uploads;
 
 const S: ShardId = ShardId(0);
