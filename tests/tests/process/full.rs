@@ -66,6 +66,25 @@ fn the_memory_of_small_values_is_used_again_for_large_ones_and_an_alert_comes_be
 }
 
 #[test]
+fn a_full_node_refuses_more_keys_at_once_than_it_has_room_for() {
+    let (_cluster, mut client) = node(&["--max-memory=64mb", NO_DEADLINE]);
+    for_each(&mut client, 0..5_000, &[&set("key", 8_000)]).unwrap();
+    let keys = |count| format!("key{:040}{}", 0, " absent".repeat(count));
+    // The node counts its keys from time to time.
+    eventually("a refusal", PATIENCE, || match client.call(&format!("EXISTS {}", keys(200_000))).unwrap() {
+        Value::Error(text) if text.contains("such a command can have") => Ok(()),
+        other => Err(Failure::new(format!("{other:?}"))),
+    })
+    .unwrap();
+
+    expect(&mut client, "MULTI", Value::ok());
+    let (_, error) = for_each(&mut client, 0..400, &[&format!("DEL {}", keys(500))]).unwrap_err();
+    assert!(error.starts_with("OOM") && error.contains("such a transaction can have"), "{error}");
+    assert!(matches!(client.call("EXEC").unwrap(), Value::Error(text) if text.starts_with("EXECABORT")));
+    expect(&mut client, &format!("DEL {}", keys(30_000)), Value::Int(1));
+}
+
+#[test]
 fn a_limit_that_is_set_later_returns_free_pages_at_once() {
     let (_turn, dir) = (turn_alone().unwrap(), Scratch::new().unwrap());
     let program = dir.path().join("crema");

@@ -1,7 +1,7 @@
 //! How large a command or a transaction may be, and the errors beyond that. `docs/limits.md` has all limits.
 
 use crate::resident::{CLAIMS, SCRIPT_COPIES};
-use crema_core::command::{Cmd, DENYOOM, Row, table};
+use crema_core::command::{Cmd, Row, table};
 use crema_core::limits::{MAX_ARGUMENTS, MAX_REQUEST_BYTES, MAX_VALUE_BYTES, PLAIN_REQUEST_BYTES, PLAIN_VALUE_BYTES};
 use crema_core::version::LARGE_VERSION;
 use crema_shard::ClientMemory;
@@ -16,19 +16,47 @@ const ARGUMENT_BYTES: usize = 64;
 /// A request that can claim its memory may have this part of `max_memory`, as on an empty node.
 const REQUEST_PARTS: u64 = 6;
 /// A large request exists so many times at once: encoded, as an upload, and as a value.
-pub(crate) const LEAST_COPIES: u64 = 3;
+const LEAST_COPIES: u64 = 3;
 /// A script can write only a third of the memory that is left for data.
 const SCRIPT_DATA_COPIES: u64 = 3;
 /// The memory of a decoded operation and its reply.
-const OPERATION_BYTES: u64 = 96;
+const OPERATION_BYTES: u64 = 112;
 /// Fewer arguments are not worth the lookup of their command.
 const MANY_ARGUMENTS: usize = 1024;
 
-/// The memory beside its copies, for a command such as MGET, MSET or DEL, whose keys become an operation each.
-#[inline]
-pub(crate) fn operation_bytes<'a>(arguments: usize, name: impl FnOnce() -> &'a [u8]) -> u64 {
-    let is_for_keys = || table::command(name()).is_some_and(|row| matches!(row.group, "string" | "generic"));
-    if arguments >= MANY_ARGUMENTS && is_for_keys() { arguments as u64 * OPERATION_BYTES } else { 0 }
+/// What is known of a command or a transaction so far.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Size {
+    pub(crate) bytes: u64,
+    /// The memory beside its copies, for commands such as MGET, MSET or DEL, whose keys become an operation each.
+    pub(crate) operation_bytes: u64,
+}
+
+impl Size {
+    /// Of a command that is arriving.
+    #[inline]
+    pub(crate) fn of<'a>(bytes: usize, arguments: usize, name: impl FnOnce() -> &'a [u8]) -> Size {
+        let row = if arguments >= MANY_ARGUMENTS { table::command(name()) } else { None };
+        Size { bytes: bytes as u64, operation_bytes: row.map_or(0, |row| operation_bytes(row, arguments)) }
+    }
+
+    /// The bytes of one copy, with its share of the operations.
+    #[inline]
+    pub(crate) fn weight(self) -> u64 {
+        self.bytes + self.operation_bytes / LEAST_COPIES
+    }
+
+    /// The bytes that such a request may have in so much `room`, if it has more.
+    fn cut_to(self, copies: u64, room: u64) -> Option<u64> {
+        // The node of the client can be the one that executes the request. Then it has the operations twice.
+        let needs = copies * self.bytes + 2 * self.operation_bytes;
+        (needs > room).then(|| (u128::from(self.bytes) * u128::from(room) / u128::from(needs)) as u64)
+    }
+}
+
+/// See [`Size::operation_bytes`].
+pub(crate) fn operation_bytes(row: &Row, arguments: usize) -> u64 {
+    if matches!(row.group, "string" | "generic") { arguments as u64 * OPERATION_BYTES } else { 0 }
 }
 
 /// How often the arguments of a large command exist at once. A replica copies those of collections to parse them,
@@ -85,27 +113,32 @@ impl SizeLimits {
         SizeLimits { value_bytes: MAX_VALUE_BYTES, request_bytes, arguments, unclaimed_bytes }
     }
 
-    /// For a request with so many bytes, whose last command has this name.
+    /// For a request whose last command has this name.
     #[inline]
     pub(crate) fn exceeded_by<'a>(
         self,
-        bytes: usize,
+        size: Size,
         is_queued: bool,
         name: impl FnOnce() -> &'a [u8],
     ) -> Option<Exceeded> {
-        match bytes {
-            _ if bytes > self.request_bytes => Some(Exceeded::Request),
-            _ if bytes <= self.unclaimed_bytes => None,
-            _ => {
-                let name = name();
-                let copies = Some(copies_of(name, is_queued)).filter(|copies| *copies < SCRIPT_COPIES);
-                let most = (CLAIMS.most() / copies.unwrap_or(SCRIPT_COPIES + SCRIPT_DATA_COPIES))
-                    .max(self.unclaimed_bytes as u64);
-                // A full node must take the commands that empty it.
-                let may_add = |row: &Row| row.has(DENYOOM) || matches!(row.cmd, Cmd::Scripts(_));
-                (bytes as u64 > most && table::command(name).is_some_and(may_add)).then_some(Exceeded::Memory(most))
-            }
+        if size.bytes > self.request_bytes as u64 {
+            Some(Exceeded::Request)
+        } else if size.weight() > self.unclaimed_bytes as u64 {
+            self.exceeded_in(CLAIMS.most(), size, is_queued, name())
+        } else {
+            None
         }
+    }
+
+    /// For a large request. No eviction can make more `room`.
+    fn exceeded_in(self, room: u64, size: Size, is_queued: bool, name: &[u8]) -> Option<Exceeded> {
+        let copies = Some(copies_of(name, is_queued)).filter(|copies| *copies < SCRIPT_COPIES);
+        let most = size.cut_to(copies.unwrap_or(SCRIPT_COPIES + SCRIPT_DATA_COPIES), room)?;
+        // So many bytes of such a request need no claim.
+        let unclaimed = size.bytes * self.unclaimed_bytes as u64 / size.weight();
+        // A message has its own limit, and fewer copies.
+        let is_message = !is_queued && table::command(name).is_some_and(|row| matches!(row.cmd, Cmd::Publish(_)));
+        (!is_message).then_some(Exceeded::Memory(most.max(unclaimed)))
     }
 
     /// Most arguments of all commands of a transaction.
@@ -120,7 +153,8 @@ impl SizeLimits {
                 (format!("a value can have {} MiB", self.value_bytes >> 20), self.value_bytes == MAX_VALUE_BYTES)
             }
             Exceeded::Memory(most) => {
-                return format!("{OOM} Beside the present keys, such a {what} can have {} MiB", most >> 20);
+                let size = if most >= 4 << 20 { format!("{} MiB", most >> 20) } else { format!("{} KiB", most >> 10) };
+                return format!("{OOM} Beside the present keys, such a {what} can have {size}: send less at once");
             }
             Exceeded::Wait => {
                 return format!("{OOM} No room came for this large request: send less at once, or raise max_memory");
@@ -136,5 +170,35 @@ impl SizeLimits {
             false => " with the memory that this node has for clients: send less at once, or raise max_memory",
         };
         format!("ERR too large: {limit}{advice}")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keys_count_as_operations_and_elements_do_not() {
+        let counts = |name: &str| Size::of(0, 50_000, || name.as_bytes()).operation_bytes > 0;
+        assert_eq!(
+            ["MGET", "mset", "del", "exists", "sadd", "hset"].map(counts),
+            [true, true, true, true, false, false]
+        );
+    }
+
+    #[test]
+    fn a_request_that_cannot_get_room_is_refused_with_the_size_that_fits() {
+        let limits = SizeLimits { unclaimed_bytes: 2_000_000, ..SizeLimits::PLAIN };
+        let exceeded = |name: &str, arguments: usize, room| {
+            let size = Size::of(18 * arguments, arguments, || name.as_bytes());
+            limits.exceeded_in(room, size, false, name.as_bytes())
+        };
+        for (name, most) in [("mget", 64_748), ("del", 60_810), ("srem", 250_000)] {
+            assert_eq!(exceeded(name, most, 18_000_000), None, "{name}");
+            let Some(Exceeded::Memory(bytes)) = exceeded(name, 400_000, 18_000_000) else { panic!("{name}") };
+            assert_eq!(bytes as usize / 18, most, "{name}");
+        }
+        assert_eq!(exceeded("del", 400_000, 0), Some(Exceeded::Memory(650_602)), "smaller ones need no claim");
+        assert_eq!(exceeded("publish", 400_000, 0), None);
     }
 }

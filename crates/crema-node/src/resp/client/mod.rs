@@ -182,9 +182,17 @@ pub(crate) enum Replies {
 pub struct Multi {
     pub(crate) queue: MultiQueue,
     pub(crate) watch: Option<WatchGuard>,
+    /// Of its commands with several keys. See [`crate::resp::size_limits::Size`].
+    pub(crate) operation_bytes: u64,
 }
 
 impl Multi {
+    /// See [`MultiQueue::spoil`].
+    pub(crate) fn spoil(&mut self) {
+        self.queue.spoil();
+        self.operation_bytes = 0;
+    }
+
     pub(crate) fn len(&self) -> usize {
         self.queue.commands().len()
     }

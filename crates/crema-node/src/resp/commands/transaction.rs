@@ -6,7 +6,7 @@ use crate::resp::client::{ClientState, Context, Multi, Plan};
 use crate::resp::commands::login::LoginDelayed;
 use crate::resp::commands::{acl, clients, local, pubsub};
 use crate::resp::shared::ListenerKind;
-use crate::resp::size_limits::{Exceeded, SizeLimits};
+use crate::resp::size_limits::{Exceeded, Size, SizeLimits, operation_bytes};
 use bytes::BytesMut;
 use crema_core::Slot;
 use crema_core::command::{ADMIN, Caller, Cmd, Command, NO_MULTI, Parsed, Row, check_version, prepare};
@@ -26,7 +26,8 @@ pub(crate) fn begin(state: &mut ClientState, out: &mut BytesMut) -> Plan {
     match state.multi {
         Some(_) => encode::err(out, b"MULTI calls can not be nested"),
         None => {
-            state.multi = Some(Multi { queue: MultiQueue::new(state.db), watch: state.watch.take() });
+            state.multi =
+                Some(Multi { queue: MultiQueue::new(state.db), watch: state.watch.take(), operation_bytes: 0 });
             encode::simple(out, "OK");
         }
     }
@@ -44,7 +45,7 @@ pub(crate) fn begin_spoiled(state: &mut ClientState) {
 
 pub(crate) fn dirty(state: &mut ClientState) {
     if let Some(multi) = &mut state.multi {
-        multi.queue.spoil();
+        multi.spoil();
     }
 }
 
@@ -81,11 +82,15 @@ pub(crate) fn queue(ctx: &Context<'_>, state: &mut ClientState, command: &Comman
         None
     };
     let Some(multi) = &mut state.multi else { return Plan::Replied };
+    // For a single key, the bytes of its place in the queue suffice.
+    if !multi.queue.is_spoiled() && command.footprint().keys().nth(1).is_some() {
+        multi.operation_bytes += operation_bytes(row, args.len());
+    }
     let too_large = check_size(ctx, multi, args).err();
     let refusal = refusal.or(too_large.as_deref().map(str::as_bytes));
     match refusal {
         Some(text) => {
-            multi.queue.spoil();
+            multi.spoil();
             encode::error(out, text);
         }
         None => {
@@ -110,7 +115,8 @@ fn has_conditions(multi: &Multi) -> bool {
 fn check_size(ctx: &Context<'_>, multi: &Multi, args: Args<'_>) -> Result<(), String> {
     let limits = SizeLimits::of(ctx.view.cluster_version, &ctx.front.client_memory);
     let (bytes, arguments) = multi.queue.size_with(args);
-    if let Some(exceeded) = limits.exceeded_by(bytes, true, || args.get(0)) {
+    let size = Size { bytes: bytes as u64, operation_bytes: multi.operation_bytes };
+    if let Some(exceeded) = limits.exceeded_by(size, true, || args.get(0)) {
         Err(limits.error(exceeded, "transaction"))
     } else if arguments > limits.queued_arguments() {
         Err(limits.error(Exceeded::Arguments(limits.queued_arguments()), "transaction"))

@@ -9,7 +9,7 @@
 //! The decoder searches each byte once, however the stream is cut. It never reserves memory for an announced length:
 //! the buffer grows with the bytes that arrive.
 
-use crate::resp::size_limits::{Exceeded, SizeLimits};
+use crate::resp::size_limits::{Exceeded, Size, SizeLimits};
 use bytes::{Buf, BytesMut};
 use crema_core::command::{Args, parse_i64};
 use crema_core::limits::{MAX_REQUEST_BYTES, MAX_VALUE_BYTES};
@@ -184,9 +184,10 @@ impl Decoder {
                     }
                     self.pos = end + 2;
                     if self.skips.is_none() {
+                        let size = Size::of(self.pos + len + 2, self.ranges.len(), || self.name(buf));
                         let exceeded = match len > limits.value_bytes {
                             true => Some(Exceeded::Value),
-                            false => limits.exceeded_by(self.pos + len + 2, false, || self.name(buf)),
+                            false => limits.exceeded_by(size, false, || self.name(buf)),
                         };
                         if let Some(exceeded) = exceeded {
                             self.skips = Some((limits, exceeded));

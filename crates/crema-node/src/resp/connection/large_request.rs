@@ -6,7 +6,7 @@
 
 use crate::resident::CLAIMS;
 use crate::resp::shared::FrontConfig;
-use crate::resp::size_limits::LEAST_COPIES;
+use crate::resp::size_limits::Size;
 use crema_core::MonoTime;
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,21 +29,7 @@ pub(super) enum Admission {
     Refuse,
 }
 
-/// What is known of a request so far.
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Size {
-    pub(super) bytes: u64,
-    /// See [`crate::resp::size_limits::operation_bytes`]. In a transaction, of its last command.
-    pub(super) operation_bytes: u64,
-}
-
 impl Size {
-    /// The bytes of one copy, with its share of the operations.
-    #[inline]
-    pub(super) fn weight(self) -> u64 {
-        self.bytes + self.operation_bytes / LEAST_COPIES
-    }
-
     /// The room that it needs after it has `waited` so long. No eviction can make more than `most`.
     fn room(self, copies: u64, waited: Duration, most: u64) -> u64 {
         let wants_spare = waited < SPARE_PATIENCE && copies * self.bytes + self.operation_bytes <= most;
@@ -109,6 +95,7 @@ impl LargeRequest {
         }
         let room = size.room(self.copies, self.waited_before + waited, CLAIMS.most());
         let fits = || CLAIMS.fits(room.saturating_sub(received as u64));
+        // What can never fit is left to `SizeLimits`, whose error names the size that does.
         if bytes > self.admitted && (self.copies * bytes > CLAIMS.most() || fits()) {
             // Further arguments need no check each.
             self.admitted = bytes + bytes / 32;
@@ -191,15 +178,6 @@ mod tests {
         assert_eq!([Duration::ZERO, ROOM_PATIENCE].map(|waited| size.room(3, waited, 36)), [34, 8]);
         assert_eq!(size.room(3, Duration::ZERO, 35), 8, "no eviction can make it");
         assert_eq!(3 * size.weight(), 36);
-    }
-
-    #[test]
-    fn keys_count_as_operations_and_elements_do_not() {
-        let counts = |name: &str| crate::resp::size_limits::operation_bytes(50_000, || name.as_bytes()) > 0;
-        assert_eq!(
-            ["MGET", "mset", "del", "exists", "sadd", "hset"].map(counts),
-            [true, true, true, true, false, false]
-        );
     }
 
     #[test]

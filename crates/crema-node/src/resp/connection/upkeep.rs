@@ -2,14 +2,14 @@
 
 use super::Connection;
 use super::input::{KEPT_BUFFER, MIN_READ};
-use super::large_request::{Admission, LargeRequest, Size};
+use super::large_request::{Admission, LargeRequest};
 use super::phase::{Pause, Phase};
 use crate::clock;
 use crate::resident::CLAIMS;
 use crate::resp::client::Multi;
 use crate::resp::commands::transaction;
 use crate::resp::shortage::{Stage, is_modest};
-use crate::resp::size_limits::{copies_of, operation_bytes};
+use crate::resp::size_limits::{Size, copies_of};
 use crate::resp::stream::{SESSION_BYTES, UNSENT_BYTES};
 use crema_core::MonoTime;
 use std::ops::RangeInclusive;
@@ -81,10 +81,8 @@ impl Connection {
     #[inline]
     pub(super) fn lacks_memory(&mut self, now: MonoTime) -> bool {
         let queued = self.state.multi.as_ref().map_or(0, Multi::bytes);
-        let size = Size {
-            bytes: (queued + self.input.known_bytes()) as u64,
-            operation_bytes: operation_bytes(self.input.known_arguments(), || self.input.name()),
-        };
+        let mut size = Size::of(queued + self.input.known_bytes(), self.input.known_arguments(), || self.input.name());
+        size.operation_bytes += self.state.multi.as_ref().map_or(0, |multi| multi.operation_bytes);
         let may_go_on = if self.large.is_some() || size.weight() > CLAIMS.large_bytes() {
             self.admit_large(queued + self.input.bytes().len(), size, now)
         } else {
