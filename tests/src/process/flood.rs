@@ -74,7 +74,7 @@ impl Flood {
         let connect = |i| Client::connect(cluster.addr(i as u64 % nodes + 1, Use::Redis), REPLY).context("connecting");
         let mut clients = (0..self.clients).map(connect).collect::<Result<Vec<_>>>()?;
         if self.form == Form::Get {
-            clients[0].words(&[b"SET", &b"read"[..], value]).context("storing the value")?;
+            clients[0].words(&[&b"SET"[..], b"read", value]).context("storing the value")?;
         }
         for first in (0..self.values).step_by(1_000).filter(|_| self.form == Form::Union) {
             let members = (first..self.values.min(first + 1_000)).map(|i| format!(" {i} {i:00$}", self.bytes));

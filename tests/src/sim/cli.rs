@@ -231,9 +231,8 @@ fn summarize(sum: &Sum, took: Duration, out: &mut impl Write) -> io::Result<()> 
          {unknown} unknown",
         sum.ops, sum.local_reads, sum.cached_reads
     )?;
-    if let [splits, merges] = sum.changes
-        && splits + merges > 0
-    {
+    let [splits, merges] = sum.changes;
+    if splits + merges > 0 {
         writeln!(out, "{splits} splits and {merges} merges")?;
     }
     let mut line = String::from("faults injected:");
