@@ -85,6 +85,28 @@ fn a_full_node_refuses_more_keys_at_once_than_it_has_room_for() {
 }
 
 #[test]
+fn a_client_that_does_not_read_gives_way_to_a_reply_from_several_shards() {
+    let _turn = turn_alone().unwrap();
+    let cluster = Cluster::ready_keeping(Keeps::Memory, 1, 8, &["--max-memory=256mb", NO_DEADLINE]).unwrap();
+    let [mut reader, mut stalled] = [(); 2].map(|()| Client::connect(cluster.addr(1, Use::Redis), PATIENCE).unwrap());
+    assert_eq!(reader.words(&[&b"SET"[..], b"large", &vec![b'v'; 15 << 20]]).unwrap(), Value::ok());
+    for_each(&mut reader, 0..1_600, &[&set("key", 100_000)]).unwrap();
+    stalled.send(b"GET large\r\n").unwrap();
+    let fields = ["mem_clients_normal", "crema_mem_clients_limit"];
+    eventually("an unread reply on a full node", PATIENCE, || match fields.map(|name| info(&mut reader, name) / MB) {
+        [4.., ..=44] => Ok(()),
+        now => Err(Failure::new(format!("{now:?} MB"))),
+    })
+    .unwrap();
+
+    let keys = String::from_iter((0..400).map(|i| format!(" key{i:040}")));
+    match reader.call(&format!("MGET{keys}")).unwrap() {
+        Value::Array(values) => assert!(values == vec![reader.call(&format!("GET key{:040}", 0)).unwrap(); 400]),
+        other => panic!("{other:?}"),
+    }
+}
+
+#[test]
 fn a_limit_that_is_set_later_returns_free_pages_at_once() {
     let (_turn, dir) = (turn_alone().unwrap(), Scratch::new().unwrap());
     let program = dir.path().join("crema");

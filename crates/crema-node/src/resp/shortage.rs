@@ -31,6 +31,8 @@ const NEXT: Duration = Duration::from_millis(100);
 const EXCESS_PARTS: u64 = 4;
 /// This part of the limit must be freed within [`PATIENCE`]. A client that reads byte by byte is no progress.
 const PROGRESS_PARTS: u64 = 16;
+/// A gathered reply waits while others use a quarter of the limit. Buffers are at fault if they are half of that.
+const BLOCKING_PARTS: u64 = 8;
 
 /// How long one client may be exempt while others wait.
 const EXEMPT_FOR: Duration = Duration::from_millis(250);
@@ -178,13 +180,22 @@ impl Relief {
         }
     }
 
+    fn do_replies_wait(&self, now: Instant) -> bool {
+        self.refused_at.is_some_and(|at| now.duration_since(at) <= ASKS_AGAIN)
+    }
+
+    /// Whether a gathered reply cannot be completed beside so many `buffered` bytes. Reservations are then no fault of
+    /// their clients, and no excuse for the others.
+    fn do_buffers_block_a_reply(&self, now: Instant, memory: &ClientMemory, buffered: u64) -> bool {
+        buffered > memory.limit() / BLOCKING_PARTS && self.do_replies_wait(now) && memory.has_refused_part()
+    }
+
     /// Restarts a wait for which no client is at fault. None can read a `reserved` reply before the shards have sent it.
     /// And many similar clients that finish their `turns` are only slow.
     fn excuse(&mut self, now: Instant, memory: &ClientMemory, reserved: u64, turns: u64) {
-        let replies_wait = self.refused_at.is_some_and(|at| now.duration_since(at) <= ASKS_AGAIN);
         let largest = self.held.values().copied().max().unwrap_or(0);
         let are_slow = turns > 0 && largest < memory.limit() / EXCESS_PARTS || is_modest(largest, memory);
-        if reserved > memory.limit() / 2 || are_slow && !replies_wait {
+        if reserved > memory.limit() / 2 || are_slow && !self.do_replies_wait(now) {
             self.wait = None;
         }
     }
@@ -263,11 +274,16 @@ pub(crate) async fn relieve(front: Arc<FrontConfig>) {
         // Subscribers share their messages.
         let unread: u64 = clients.iter().map(|c| c.account.unread()).sum();
         let sharers = (unread / memory.messages().max(1)).max(1);
-        let bytes = Vec::from_iter(clients.iter().map(|c| (c.id, c.account.bytes() + c.account.unread() / sharers)));
-        let waiting = if is_writing { 0 } else { front.waiting.count.load(Ordering::Relaxed) };
         let now = Instant::now();
+        let buffered =
+            |account: &Account| account.bytes().saturating_sub(account.reserved()) + account.unread() / sharers;
+        let only_buffers =
+            relief.do_buffers_block_a_reply(now, &memory, clients.iter().map(|c| buffered(&c.account)).sum());
+        let reserved = |account: &Account| if only_buffers { 0 } else { account.reserved() };
+        let bytes = Vec::from_iter(clients.iter().map(|c| (c.id, buffered(&c.account) + reserved(&c.account))));
+        let waiting = if is_writing { 0 } else { front.waiting.count.load(Ordering::Relaxed) };
         relief.pass_on(now, &front);
-        let reserved = clients.iter().map(|client| client.account.reserved()).sum();
+        let reserved = clients.iter().map(|client| reserved(&client.account)).sum();
         relief.excuse(now, &memory, reserved, front.waiting.finished.swap(0, Ordering::Relaxed));
         let gone = relief.look(now, &memory, waiting, &bytes);
         for client in clients.iter().filter(|c| gone.contains(&c.id)) {

@@ -3,7 +3,7 @@
 //! Several such replies could fill the memory with parts, and then wait for each other. So they share only a small
 //! *pool*. Beyond it, one client has the *turn*, until its connection has taken the reply.
 
-use super::{Account, Grant, with_spare_room};
+use super::{Account, ClientMemory, Grant, with_spare_room};
 use crema_core::OpError;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
@@ -18,6 +18,8 @@ struct State {
     pooled: u64,
     /// The client, and the bytes of its grants outside of the pool.
     turn: Option<(Weak<Account>, u64)>,
+    /// The last part in the turn got no memory.
+    is_refused: bool,
 }
 
 /// What a grant gives back at its end.
@@ -49,6 +51,14 @@ impl Gathering {
     }
 }
 
+impl ClientMemory {
+    /// Whether a gathered reply has some of its parts, and got no memory for the next one.
+    pub fn has_refused_part(&self) -> bool {
+        let state = self.gathering.lock();
+        state.is_refused && state.turn.is_some()
+    }
+}
+
 impl Account {
     /// Whether its reservations would fit into the pool.
     pub(crate) fn has_reserved_little(&self) -> bool {
@@ -74,7 +84,9 @@ impl Account {
             return Err(OpError::ReplyTooLarge);
         }
         let most = limit.max(in_turn + state.pooled + limit / 4);
-        let Some(mut grant) = self.reserve_within(bytes, most) else { return Ok(None) };
+        let grant = self.reserve_within(bytes, most);
+        state.is_refused = grant.is_none();
+        let Some(mut grant) = grant else { return Ok(None) };
         (grant.stake.in_turn, state.turn) = (bytes as u32, Some((Arc::downgrade(self), in_turn)));
         Ok(Some(grant))
     }
@@ -83,7 +95,6 @@ impl Account {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ClientMemory;
 
     const MB: u64 = 1 << 20;
 
