@@ -4,6 +4,8 @@
 //!   claim --> data gets a smaller share --> leaders evict --> the node compacts --> it fits --> the bytes are allocated
 //! ```
 
+use crema_core::ShardId;
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -26,6 +28,8 @@ const OVERHEAD_PARTS: u64 = 8;
 const HOLD: Duration = Duration::from_secs(10);
 /// A worker then goes on without room, because its shard may wait for it.
 const WORKER_PATIENCE: Duration = Duration::from_secs(1);
+/// A worker whose scratch memory grows waits for about so many bytes at a time.
+const WORKER_STEP_BYTES: u64 = 2 << 20;
 const WORKER_CHECK: Duration = Duration::from_millis(2);
 
 /// Only a node that has its process for itself sets a limit.
@@ -93,6 +97,22 @@ impl RecentPeak {
         let mut peak = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         peak.take_if(|(_, at)| at.elapsed() >= HOLD);
         peak
+    }
+}
+
+/// Since when the jobs of each shard stop for a full process. Eviction may not help, so they go on after a while.
+#[derive(Debug, Default)]
+pub(crate) struct MemoryStops(BTreeMap<ShardId, Instant>);
+
+impl MemoryStops {
+    pub(crate) fn allow(&mut self, shard: ShardId) -> bool {
+        self.0.retain(|_, since| since.elapsed() < HOLD);
+        self.0.entry(shard).or_insert_with(Instant::now).elapsed() < WORKER_PATIENCE
+    }
+
+    /// Its request is done.
+    pub(crate) fn forget(&mut self, shard: ShardId) {
+        self.0.remove(&shard);
     }
 }
 
@@ -168,6 +188,12 @@ impl Claims {
     /// Whether it has a limit, and less room than so many bytes.
     pub(crate) fn lacks(&self, bytes: u64) -> bool {
         self.limit().is_some() && !self.fits(bytes)
+    }
+
+    /// Whether a job with so much scratch memory should stop. This turns true before its worker would have to wait.
+    pub(crate) fn lacks_for_job(&self, scratch_bytes: u64) -> bool {
+        // The last of the three copies of its writes does not exist yet.
+        !self.fits_beside(scratch_bytes / 3 + WORKER_STEP_BYTES, 0)
     }
 
     fn fits_beside(&self, bytes: u64, of_workers: u64) -> bool {
@@ -269,6 +295,16 @@ mod tests {
         assert!(!claims.fits(limit * 3 / 4));
         drop(worker);
         assert!(claims.fits(limit * 3 / 4));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn each_request_stops_for_a_full_process_only_for_a_while() {
+        let (mut stops, [one, other]) = (MemoryStops::default(), [0, 1].map(ShardId));
+        assert!(stops.allow(one) && stops.allow(one));
+        tokio::time::advance(WORKER_PATIENCE).await;
+        assert!(!stops.allow(one) && stops.allow(other));
+        stops.forget(one);
+        assert!(stops.allow(one));
     }
 
     #[test]

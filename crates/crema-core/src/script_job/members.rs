@@ -32,6 +32,12 @@ pub trait Shards {
 
     /// A script begins or ends a command, which may take long. Must be cheap.
     fn set_in_command(&self, _is_in: bool) {}
+
+    /// Whether the process is too full for a request that has reached so much scratch memory. The request then runs
+    /// again with more room, so a host may say this only for a limited time.
+    fn lacks_memory(&self, _scratch_bytes: u64) -> bool {
+        false
+    }
 }
 
 /// For a job that runs without a host.

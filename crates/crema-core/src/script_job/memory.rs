@@ -1,7 +1,7 @@
 //! The memory of a job's request: the growth of its shards, and the [scratch memory](Scratch) of its write sets and effects.
 
 use super::Unfinished;
-use super::members::{LockedShard, Member, Members};
+use super::members::{LockedShard, Member, Members, Shards};
 use crate::error::OpError;
 use crate::limits::LimitPolicy;
 use crate::operation::scratch::Scratch;
@@ -22,6 +22,8 @@ pub(super) struct JobMemory {
     spare: u64,
     /// The shards may exceed their limits by so many bytes, because the keys take the place of an upload.
     credit: u64,
+    /// The room that the request wants, if it has stopped for a full process.
+    room_after_host_stop: Option<u64>,
 }
 
 impl JobMemory {
@@ -37,7 +39,7 @@ impl JobMemory {
         // The ceiling includes the free memory of the node's other shards.
         self.spare = Scratch::spare_bytes(memory);
         let most = (self.room + self.spare).max(reserve.ceiling.saturating_sub(used));
-        self.scratch = Scratch::limited_to(most);
+        (self.scratch, self.room_after_host_stop) = (Scratch::limited_to(most), None);
     }
 
     /// For one command of the request. No replica repeats a read, so it may use all memory for work in progress.
@@ -53,11 +55,21 @@ impl JobMemory {
     }
 
     /// Counts what the request has now, and a value of `coming` bytes that it is about to write.
-    pub(super) fn measure(&mut self, members: &Members, effects_bytes: usize, coming: u64) -> Result<(), OpError> {
+    pub(super) fn measure(
+        &mut self,
+        members: &Members,
+        effects_bytes: usize,
+        coming: u64,
+        host: &dyn Shards,
+    ) -> Result<(), OpError> {
         let touched = || members.touched.iter().map(|number| &members.all[*number]);
         let before: u64 = touched().filter_map(|member| member.before).map(|(used, _)| used).sum();
         let now = touched().map(Member::used).sum::<u64>() + coming + EFFECT_COPIES * (effects_bytes as u64 + coming);
-        self.scratch.resize(now.saturating_sub(before + (EFFECT_COPIES + 1) * self.uploaded_bytes))
+        let bytes = now.saturating_sub(before + (EFFECT_COPIES + 1) * self.uploaded_bytes);
+        // The room can be too high: other shards may have filled it, and evicted keys leave the process slowly.
+        let wanted = Scratch::next_room(bytes.max(self.spare), 0, self.headroom);
+        self.room_after_host_stop = wanted.filter(|_| host.lacks_memory(bytes));
+        if self.room_after_host_stop.is_some() { Err(OpError::OutOfMemory) } else { self.scratch.resize(bytes) }
     }
 
     /// For a request that has let a shard grow from `before` to `peak` bytes, where `most` are allowed.
@@ -77,8 +89,12 @@ impl JobMemory {
         Ok(())
     }
 
+    pub(super) fn has_stopped_for_host(&self) -> bool {
+        self.room_after_host_stop.is_some()
+    }
+
     /// The room with which a request that has stopped should run again.
     pub(super) fn wanted_room(&self) -> Option<u64> {
-        Scratch::next_room(self.scratch.exceeded_at()?, self.room, self.headroom)
+        self.room_after_host_stop.or_else(|| Scratch::next_room(self.scratch.exceeded_at()?, self.room, self.headroom))
     }
 }

@@ -7,7 +7,7 @@
 //!      Off: a further request                                     \--no guess--> the job's result
 //! ```
 //!
-//! *Invariant:* only an attempt without a guess has a result.
+//! *Invariant:* only an attempt without a guess has replies or effects.
 
 use super::members::{Answer, Opened, Question, Shards};
 use super::shard_write_set::Executed;
@@ -113,7 +113,7 @@ impl Speculation {
         matches!(self.mode.get(), Mode::Guessing | Mode::Replaying)
     }
 
-    fn is_guessing(&self) -> bool {
+    pub(super) fn is_guessing(&self) -> bool {
         self.mode.get() == Mode::Guessing
     }
 

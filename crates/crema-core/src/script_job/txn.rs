@@ -140,6 +140,12 @@ pub(super) fn run(
         let write_set = write_set(base.clone(), Some(speculation.clone()));
         let runner = Runner::new(&start, engine, &write_set);
         let result = attempt(start, requests, runner, Vec::new());
+        // Such a result only asks for room. A further attempt would need the memory that is lacking.
+        if result.requests == 0 && write_set.memory.borrow().has_stopped_for_host() {
+            engine.forget();
+            return result;
+        }
+        drop(write_set);
         if speculation.end_attempt(stop.get().and_then(Stop::error).is_some()) {
             return result;
         }

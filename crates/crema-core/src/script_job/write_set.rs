@@ -367,7 +367,8 @@ impl WriteSet {
         let tally = &mut *self.tally.borrow_mut();
         if (coming > 0 || tally.work >= tally.measured_work + MEASURED_WORK) && self.exceeded.borrow().is_none() {
             tally.measured_work = tally.work;
-            if let Err(error) = self.memory.borrow_mut().measure(&self.members.borrow(), tally.effects_bytes, coming) {
+            let (memory, members) = (&mut self.memory.borrow_mut(), &self.members.borrow());
+            if let Err(error) = memory.measure(members, tally.effects_bytes, coming, &*self.shards) {
                 self.refuse(Reply::Error(error));
             }
         }
@@ -617,13 +618,20 @@ impl WriteSet {
             if executed.has_reached_limit || executed.replies.len() != ops.len() {
                 self.refuse(executed.replies.last().map_or(Reply::Error(OpError::EngineFailed), |last| last.0.clone()));
             }
-            members.all[owner].used_elsewhere = executed.used;
+            let member = &mut members.all[owner];
+            let effects_before = member.effects.len();
             for ((at, op), (reply, work)) in ops.into_iter().zip(executed.replies) {
                 self.speculation.iter().for_each(|speculation| speculation.spend(work));
-                self.record(&mut members.all[owner], op, work);
+                self.record(member, op, work);
                 self.count_reply(&reply, reply_bytes);
                 replies[at] = reply;
             }
+            // A guess does not know the size of the shard. Its transcript grows as the effects do.
+            member.used_elsewhere = match self.speculation.as_ref().is_some_and(|speculation| speculation.is_guessing())
+            {
+                true => member.used_elsewhere + (member.effects.len() - effects_before) as u64,
+                false => executed.used,
+            };
         }
     }
 }

@@ -7,7 +7,7 @@
 use crate::clock;
 use crate::driver::{Input, Inputs};
 use crate::net::log_limit::LogLimit;
-use crate::resident::CLAIMS;
+use crate::resident::{CLAIMS, MemoryStops};
 use crema_core::MonoTime;
 use crema_core::script_job::{Answer, Engine, Job, Question, Shards, Stop, StopSignal};
 use crema_shard::JobId;
@@ -55,6 +55,7 @@ struct Shared {
 
 #[derive(Default)]
 struct State {
+    memory_stops: MemoryStops,
     /// At most one for each shard.
     jobs: VecDeque<(JobId, Job, MonoTime)>,
     threads: usize,
@@ -179,13 +180,18 @@ impl Shared {
                 id,
                 stop: job.stop_signal(),
                 reported: Cell::default(),
+                has_stopped_for_memory: Cell::default(),
                 step: step.clone(),
             });
             // Only the node of its client has claimed memory for it so far.
             let is_large = job.uploaded_bytes() > CLAIMS.large_bytes() && job.runs_scripts();
             let claim = is_large.then(|| CLAIMS.wait_for_script(job.uploaded_bytes()));
-            let result = catch_unwind(AssertUnwindSafe(|| job.run(engine.as_mut(), host))).ok();
+            let result = catch_unwind(AssertUnwindSafe(|| job.run(engine.as_mut(), host.clone()))).ok();
             drop(claim);
+            if host.has_stopped_for_memory.get() == Some(false) && result.as_ref().is_some_and(|done| done.requests > 0)
+            {
+                self.lock().memory_stops.forget(id.shard);
+            }
             if result.is_none() {
                 tracing::error!(shard = %id.shard, "a script caused a panic and changed nothing: please report this bug");
                 engine = (self.new_engine)();
@@ -216,6 +222,8 @@ struct HostOfJob {
     id: JobId,
     stop: StopSignal,
     reported: Cell<MonoTime>,
+    /// `None` for a job with little scratch memory.
+    has_stopped_for_memory: Cell<Option<bool>>,
     /// See [`Running::step`].
     step: Arc<AtomicU64>,
 }
@@ -232,6 +240,14 @@ impl Shards for HostOfJob {
 
     fn set_in_command(&self, is_in: bool) {
         self.step.store((self.step.load(Relaxed) | 1) + 1 + u64::from(is_in), Relaxed);
+    }
+
+    fn lacks_memory(&self, scratch_bytes: u64) -> bool {
+        scratch_bytes > CLAIMS.large_bytes() && {
+            let stops = CLAIMS.lacks_for_job(scratch_bytes) && self.shared.lock().memory_stops.allow(self.id.shard);
+            self.has_stopped_for_memory.set(Some(stops));
+            stops
+        }
     }
 
     fn ask(&self, question: Question) -> Option<Answer> {

@@ -9,8 +9,12 @@ use crate::extras::uploads::UploadId;
 use crate::operation::cross_shard::CrossShard;
 use crate::operation::large::{UploadChunk, Uploaded};
 use crate::operation::script::{ChangeCatalog, HasScript, RunScript};
-use crate::script_job::{Engine, Job, JobRequest, JobResult, OnlyOwnShard, Reserve, Stop, WriteSet};
+use crate::script_job::{
+    Answer, Engine, Job, JobRequest, JobResult, LockedShard, OnlyOwnShard, Opened, Question, Reserve, ShardWriteSet,
+    Shards, Stop, TxnSetup, WriteSet,
+};
 use bytes::BytesMut;
+use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 
 const DB: u8 = 1;
@@ -45,6 +49,7 @@ pub(super) struct Lines;
 
 impl Engine for Lines {
     fn run(&mut self, script: RunScript<'_>, write_set: &Rc<WriteSet>, reply: &mut BytesMut) -> Result<(), OpError> {
+        write_set.seed(0);
         for line in script.command.iter().map(|line| std::str::from_utf8(line).unwrap()) {
             if line == "fail" {
                 return Err(OpError::ScriptOutOfMemory);
@@ -314,4 +319,67 @@ fn the_keys_of_an_uploaded_script_take_the_place_of_its_chunks() {
     assert_eq!(result(LimitPolicy::Refuse, &[&set], (30_000, 1 << 20)), refused, "without eviction");
     let needed = result(LimitPolicy::Evict, &[&set, "copy k other"], (1 << 20, 1 << 20)).unwrap_err();
     assert!((50_000..150_000).contains(&needed), "it waits for the second value alone: {needed}");
+}
+
+#[test]
+fn a_script_in_a_full_process_asks_for_room_if_eviction_can_make_it() {
+    struct Host(bool);
+    impl Shards for Host {
+        fn ask(&self, _: Question) -> Option<Answer> {
+            None
+        }
+        fn lacks_memory(&self, _: u64) -> bool {
+            self.0
+        }
+    }
+    let lines = script(&Vec::from_iter((0..10).map(|key| format!("set {key} {}", "v".repeat(100_000)))));
+    let needs_and_keys = |is_full, policy, max_bytes, headroom| {
+        let mut r = Rig::new();
+        r.next(&encode_set_limits(LogTime(T), MemoryLimits { max_bytes, policy }));
+        let result = r.numbered_job(0, [(1, lines.clone())], headroom).run(&mut Lines, Rc::new(Host(is_full)));
+        if result.requests > 0 {
+            r.commit(&result);
+        }
+        (result.needs_bytes.div_ceil(1 << 20), r.m.keys())
+    };
+    assert_eq!(needs_and_keys(false, LimitPolicy::Evict, 4 << 20, 64 << 20), (0, 10));
+    assert_eq!(needs_and_keys(true, LimitPolicy::Evict, 4 << 20, 64 << 20), (12, 0));
+    assert_eq!(needs_and_keys(true, LimitPolicy::Evict, 48 << 20, 64 << 20), (12, 0), "its limit may be outdated");
+    assert_eq!(needs_and_keys(true, LimitPolicy::Evict, 4 << 20, 5 << 20), (0, 10), "little is left to evict");
+    assert_eq!(needs_and_keys(true, LimitPolicy::Refuse, 4 << 20, 64 << 20), (0, 10));
+}
+
+#[test]
+fn the_writes_of_a_script_count_as_scratch_memory_while_their_replies_are_guessed() {
+    struct Host {
+        at_leader: RefCell<ShardWriteSet>,
+        sent_bytes: Cell<usize>,
+    }
+    impl Shards for Host {
+        fn ask(&self, question: Question) -> Option<Answer> {
+            let Question::Execute(blocks) = question else { return None };
+            self.sent_bytes.set(self.sent_bytes.get() + blocks[0].1.len());
+            Some(Answer::Executed(vec![self.at_leader.borrow_mut().execute_all(&blocks[0].1)]))
+        }
+        fn lacks_memory(&self, scratch_bytes: u64) -> bool {
+            scratch_bytes > 1 << 20
+        }
+    }
+    let (mut own, mut other) = (Rig::with(SlotRange::only(Slot::FIRST)), Rig::new());
+    let (stamp, limits) = (LogTime(T), MemoryLimits { max_bytes: 16 << 20, policy: LimitPolicy::Evict });
+    own.next(&encode_set_limits(stamp, limits));
+    other.run(0, &[plain("setrange old 5000000 x")]);
+    let (position, used, reserve) = (other.m.position(), other.m.used(), Reserve { headroom: 64 << 20, ceiling: 0 });
+    let locked = LockedShard { position, range: crate::slots_of(DB), stamp, wall_offset: 0, used, limits, reserve };
+    let others = vec![Opened::Locked(crate::ShardId(1), locked, Default::default(), None)];
+
+    let lines = script(&Vec::from_iter((0..1_000).map(|key| format!("set {key} {}", "v".repeat(1_000)))));
+    let ops = CrossShard::of(&lines).request().unwrap();
+    let requests = vec![JobRequest { tag: tag(own.session, 1, 0), ops, refusal: None }];
+    let id = crate::TxnId { coordinator: crate::ShardId(0), epoch: position.epoch, term: crate::Term(1), number: 1 };
+    let job = own.m.txn_job(id, (stamp, 0), requests, reserve, TxnSetup { others, ..TxnSetup::default() });
+    let host = Rc::new(Host { at_leader: ShardWriteSet::new(other.m.base(stamp, 0)).into(), sent_bytes: 0.into() });
+    let result = job.run(&mut Lines, host.clone());
+    assert_eq!((result.requests, result.cross_shard.unwrap().needs), (0, Some((id.coordinator, 12 << 20))));
+    assert_eq!(host.sent_bytes.get() / 1_000, 32, "only the commands before the first guess");
 }
