@@ -105,12 +105,13 @@ impl RecentPeak {
 pub(crate) struct MemoryStops(BTreeMap<ShardId, Instant>);
 
 impl MemoryStops {
-    pub(crate) fn allow(&mut self, shard: ShardId) -> bool {
+    /// A job that has run for long goes on, because its script would lack the time to run again.
+    pub(crate) fn allow(&mut self, shard: ShardId, has_run_for: Duration) -> bool {
         self.0.retain(|_, since| since.elapsed() < HOLD);
-        self.0.entry(shard).or_insert_with(Instant::now).elapsed() < WORKER_PATIENCE
+        has_run_for < WORKER_PATIENCE && self.0.entry(shard).or_insert_with(Instant::now).elapsed() < WORKER_PATIENCE
     }
 
-    /// Its request is done.
+    /// Its request is done, and had enough memory.
     pub(crate) fn forget(&mut self, shard: ShardId) {
         self.0.remove(&shard);
     }
@@ -300,11 +301,12 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn each_request_stops_for_a_full_process_only_for_a_while() {
         let (mut stops, [one, other]) = (MemoryStops::default(), [0, 1].map(ShardId));
-        assert!(stops.allow(one) && stops.allow(one));
+        assert!(stops.allow(one, Duration::ZERO) && stops.allow(one, Duration::ZERO));
         tokio::time::advance(WORKER_PATIENCE).await;
-        assert!(!stops.allow(one) && stops.allow(other));
+        assert!(!stops.allow(one, Duration::ZERO) && stops.allow(other, Duration::ZERO));
         stops.forget(one);
-        assert!(stops.allow(one));
+        assert!(!stops.allow(one, WORKER_PATIENCE));
+        assert!(stops.allow(one, Duration::ZERO));
     }
 
     #[test]

@@ -179,8 +179,9 @@ impl Shared {
                 shared: self.clone(),
                 id,
                 stop: job.stop_signal(),
+                began: clock::mono(),
                 reported: Cell::default(),
-                has_stopped_for_memory: Cell::default(),
+                has_lacked_memory: Cell::default(),
                 step: step.clone(),
             });
             // Only the node of its client has claimed memory for it so far.
@@ -188,8 +189,7 @@ impl Shared {
             let claim = is_large.then(|| CLAIMS.wait_for_script(job.uploaded_bytes()));
             let result = catch_unwind(AssertUnwindSafe(|| job.run(engine.as_mut(), host.clone()))).ok();
             drop(claim);
-            if host.has_stopped_for_memory.get() == Some(false) && result.as_ref().is_some_and(|done| done.requests > 0)
-            {
+            if host.has_lacked_memory.get() == Some(false) && result.as_ref().is_some_and(|done| done.requests > 0) {
                 self.lock().memory_stops.forget(id.shard);
             }
             if result.is_none() {
@@ -221,9 +221,10 @@ struct HostOfJob {
     shared: Arc<Shared>,
     id: JobId,
     stop: StopSignal,
+    began: MonoTime,
     reported: Cell<MonoTime>,
     /// `None` for a job with little scratch memory.
-    has_stopped_for_memory: Cell<Option<bool>>,
+    has_lacked_memory: Cell<Option<bool>>,
     /// See [`Running::step`].
     step: Arc<AtomicU64>,
 }
@@ -244,9 +245,9 @@ impl Shards for HostOfJob {
 
     fn lacks_memory(&self, scratch_bytes: u64) -> bool {
         scratch_bytes > CLAIMS.large_bytes() && {
-            let stops = CLAIMS.lacks_for_job(scratch_bytes) && self.shared.lock().memory_stops.allow(self.id.shard);
-            self.has_stopped_for_memory.set(Some(stops));
-            stops
+            let lacks = CLAIMS.lacks_for_job(scratch_bytes);
+            self.has_lacked_memory.set(self.has_lacked_memory.get().max(Some(lacks)));
+            lacks && self.shared.lock().memory_stops.allow(self.id.shard, clock::mono().since(self.began))
         }
     }
 
