@@ -188,6 +188,7 @@ kubelet = Kubelet(api, {"crema:old": OLD_CREMA, "crema:new": shutil.copy(CREMA, 
 with check("one install gives three nodes"):
     api.helm(f"install crema {CHART} --set {OLD} --wait")
     password = base64.b64decode(api.call("GET", f"{CORE}/secrets/crema")["data"]["password"]).decode()
+    until("the Service", lambda: "crema" in kubelet.endpoints)
     writers = [Writer(number) for number in range(6)]
     expect_voters(3)
 through_its_life()
