@@ -56,7 +56,7 @@ impl Bench {
         match self {
             Bench::Peers(args) => peers::run(args),
             Bench::Cache(args) => cache::run(args),
-            Bench::Shards(args) => shards::run(args).map(nothing),
+            Bench::Shards(args) => shards::run(args),
             Bench::Threads(args) => threads::run(args).map(nothing),
             Bench::Failover(args) => failover::run(args),
             Bench::Memory(args) => memory::run(args),

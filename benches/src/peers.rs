@@ -104,11 +104,11 @@ pub(crate) fn run(args: &Args) -> Result<Findings> {
     Ok(Findings::of(one_address(&phases, &ways, &outcomes)))
 }
 
-/// Crema at one address beside the other systems. `None` unless both were measured.
+/// Crema beside the other systems. The ratios are those of Crema at one address. `None` unless both were measured.
 fn one_address(phases: &[Phase], ways: &[Way], outcomes: &BTreeMap<(Phase, usize), Outcome>) -> Option<Table> {
     let crema = ways.iter().position(|way| way.ours && matches!(way.clients, Clients::OneAddress))?;
     let others = ways.iter().position(|way| matches!(way.clients, Clients::Of(_)))?..ways.len();
-    let names = [crema].into_iter().chain(others.clone()).map(|i| ways[i].name.replace("2 replicas, ", ""));
+    let names = ways[crema..].iter().map(|way| way.name.replace("2 replicas, ", ""));
     let mut table = Table::new("Commands per second, or the named unit", names);
     for &phase in phases {
         let mut row = |name: String, pick: fn(&Outcome) -> f64, loses: fn(&f64, &f64) -> bool| {
@@ -116,7 +116,8 @@ fn one_address(phases: &[Phase], ways: &[Way], outcomes: &BTreeMap<(Phase, usize
             let cell =
                 |other: f64| bold_if(loses(&own, &other), format!("{} ({:.2})", plot::short(other), own / other));
             let cells = others.clone().map(|i| cell(pick(&outcomes[&(phase, i)])));
-            table.push(name, [plot::short(own)].into_iter().chain(cells));
+            let ours = (crema..others.start).map(|i| plot::short(pick(&outcomes[&(phase, i)])));
+            table.push(name, ours.chain(cells));
         };
         if let Phase::SetAtRate(_) = phase {
             row(format!("{}: p50, ms", phase.heading()), |own| own.p50_ms, f64::gt);

@@ -2,6 +2,7 @@
 
 use crate::compare::{self, Clients, Load, NODES, Output, Way};
 use crate::dev::Dev;
+use crate::findings::{Findings, Table};
 use crate::plot::{self, Column, Panel};
 use crate::servers::{Servers, Usage};
 use crate::stats::{megabytes, table, thousands};
@@ -58,7 +59,7 @@ impl Idle {
     }
 }
 
-pub(crate) fn run(args: &Args) -> Result<()> {
+pub(crate) fn run(args: &Args) -> Result<Findings> {
     let programs = if args.baseline.is_some() { 2 } else { 1 };
     if (args.counts.len() + args.idle_counts.len()) * programs > MAX_CLUSTERS {
         return Err(Failure::new(format!("more than {MAX_CLUSTERS} clusters: use fewer counts")));
@@ -106,7 +107,12 @@ pub(crate) fn run(args: &Args) -> Result<()> {
             Column::new("resident memory, MB", idle.iter().map(Idle::rss_mb)),
         ],
     });
-    args.output.write("shards", &results, |path| plot::save(path, &panels, &conditions))
+    args.output.write("shards", &results, |path| plot::save(path, &panels, &conditions))?;
+    let mut rates = Table::new("Commands per second", phases.iter().map(|phase| phase.heading()));
+    for (i, way) in ways.iter().enumerate() {
+        rates.push(way.name.clone(), phases.iter().map(|phase| plot::short(outcomes[&(*phase, i)].per_second)));
+    }
+    Ok(Findings::of([rates]))
 }
 
 fn start(args: &Args, bar: &ProgressBar) -> Result<(Vec<Cluster>, Vec<Servers>)> {
