@@ -22,7 +22,7 @@ temp=$(mktemp -d)
 packages=$(realpath -m "${CREMA_PACKAGES:-$temp/packages}")
 logs=$(realpath -m "${CREMA_LOGS:-$temp/logs}")
 mkdir -p "$packages" "$logs"
-cp "$(dirname "$0")"/*.{py,mjs,go} "$temp"
+cp "$(dirname "$0")"/{*.{py,mjs,go},go.sh} "$temp"
 cd "$temp"
 ln -s "$packages"/{venv,node/node_modules} .
 
@@ -139,7 +139,7 @@ run_cell() {
     targets=127.0.0.1:$proxy
     ;;
   Sentinel) kind=sentinel targets=$(addresses "$sentinel") ;;
-  # Cluster clients must also work if they start from the plain ports. They learn the cluster ports there.
+  # Cluster clients must also work if they start from the standalone ports. They learn the cluster ports there.
   cluster) kind=cluster targets=$(addresses "$redis") ;;
   esac
   read -ra targets <<<"$targets"
@@ -198,28 +198,7 @@ ensure_haproxy() {
   [ "$(id -u)" = 0 ] && command -v apt-get >/dev/null && apt-get install -qq haproxy >/dev/null
 }
 
-# Whether Go is there. go-redis needs the package slices of Go 1.21, and Debian 12 has Go 1.19.
-ensure_go() {
-  GO111MODULE=off go list slices >/dev/null 2>&1 && return
-  command -v micromamba >/dev/null && micromamba create --quiet --yes -p "$packages/go" -c conda-forge go-nocgo >&2
-}
-
-# Only Debian unstable has go-redis 9. Its packages contain only source files, so they are unpacked and not installed.
-unpack_go_redis() (
-  local mirror options deb dir=$packages/debian
-  # shellcheck disable=SC2016 # apt expands this.
-  mirror=$(apt-get indextargets --format '$(REPO_URI)' 'Label: Debian' | sed -n 1p)
-  [ -n "$mirror" ] && mkdir -p "$dir/lists/partial" && cd "$dir" || return 1
-  echo "deb [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] $mirror unstable main" >sources.list
-  options=(-qq -o "Dir::Etc::SourceList=$dir/sources.list" -o Dir::Etc::SourceParts=- -o "Dir::Cache=$dir"
-    -o "Dir::State::Lists=$dir/lists" -o "APT::Sandbox::User=$(id -un)")
-  apt-get "${options[@]}" update && apt-get "${options[@]}" download \
-    golang-github-{redis-go-redis,cespare-xxhash-v2,dgryski-go-rendezvous}-dev || return 1
-  for deb in *.deb; do dpkg-deb --extract "$deb" root || return 1; done
-  mv root/usr/share/gocode "$packages"
-)
-
-PATH=$packages/go/bin:$PATH:/usr/sbin
+PATH=$PATH:/usr/sbin
 ways=('one address' HAProxy Sentinel cluster)
 if ! ensure_haproxy; then
   ways=('one address' Sentinel cluster)
@@ -237,16 +216,10 @@ else
   skip ioredis "npm is not installed"
 fi
 
-if ! ensure_go; then
-  skip go-redis "install Go 1.21 or later, or micromamba"
-elif ! { [ -d "$packages/gocode" ] || unpack_go_redis; }; then
-  skip go-redis "apt-get could not download it from Debian unstable"
+if ! ./go.sh "$packages" true; then
+  skip go-redis "Go or go-redis could not be installed"
 else
-  # Without modules, Go resolves the /v9 of an import only for code that is in GOPATH and has a go.mod.
-  mkdir -p go/src/client
-  mv go_redis.go go/src/client
-  echo 'module client' >go/src/client/go.mod
-  GO111MODULE=off CGO_ENABLED=0 GOPATH=$temp/go:$packages/gocode GOCACHE=$packages/go-cache go build -o go-redis client
+  ./go.sh "$packages" go build -o "$temp/go-redis"
   version=$(grep -om1 '[0-9][0-9.]*' "$packages/gocode/src/github.com/redis/go-redis/version.go")
   run go-redis "$version" ./go-redis
 fi
