@@ -60,7 +60,7 @@ fn libraries_that_choose_their_mode_see_a_single_server() {
     let replies = pipeline(&mut client(&cluster, 1), &handshake);
     assert!(matches!(&replies[..], [_, Value::Array(_), _, Value::Error(_), ok] if *ok == Value::ok()), "{replies:?}");
     assert!(text(&replies[2]).contains("redis_mode:standalone"));
-    // Cluster clients may get the plain port, too.
+    // Cluster clients may get the standalone port, too.
     let replies = pipeline(&mut client(&cluster, 1), &["CLIENT SETINFO LIB-NAME redis-py", "INFO", "CLUSTER SLOTS"]);
     assert!(text(&replies[1]).contains("cluster_enabled:1"));
     assert_eq!(list(replies[2].clone()).len(), 4);

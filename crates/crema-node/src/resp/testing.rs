@@ -108,7 +108,7 @@ impl Planner {
         Planner { kind, view, front, state, patient: true, sequencer, clock: || MonoTime(0) }
     }
 
-    /// On the plain port, with [`three_shards`].
+    /// On the standalone port, with [`three_shards`].
     pub(crate) fn proxy() -> Planner {
         Planner::new(ListenerKind::Proxy, three_shards())
     }
