@@ -83,12 +83,12 @@ impl Bucket {
         Ok(page.split("<Key>").skip(1).filter_map(|rest| Some(rest.split_once('<')?.0.to_owned())).collect())
     }
 
-    /// A `crema` that knows only this bucket. With credentials, it asks no metadata service.
+    /// A `crema` that knows only this bucket, and no certificate authority. With credentials, it asks no metadata service.
     pub fn program(&self, secret: &str) -> Result<PathBuf> {
         let (path, crema) = (self.scratch.path().join(format!("crema-{secret}")), binary::crema()?.display());
         let script = format!(
             "#!/bin/sh\nexec env -i CREMA_EPHEMERAL=true AWS_ACCESS_KEY_ID=crema AWS_SECRET_ACCESS_KEY={secret} \
-             AWS_ENDPOINT_URL=http://{} '{crema}' \"$@\"\n",
+             SSL_CERT_FILE=/dev/null AWS_ENDPOINT_URL=http://{} '{crema}' \"$@\"\n",
             self.block.addr(1, Use::Redis)
         );
         // A file that this process has open for writing can be busy in the child of another thread.

@@ -8,7 +8,8 @@ use bytes::Bytes;
 use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey};
 use object_store::path::Path;
 use object_store::{
-    BackoffConfig, GetOptions, MultipartUpload, ObjectMeta, ObjectStore, ObjectStoreExt, PutPayloadMut, RetryConfig,
+    BackoffConfig, ClientConfigKey, GetOptions, MultipartUpload, ObjectMeta, ObjectStore, ObjectStoreExt,
+    PutPayloadMut, RetryConfig,
 };
 use std::io::{self, Read, Write};
 use std::sync::Arc;
@@ -25,6 +26,7 @@ const RETRY_TIME: Duration = Duration::from_secs(45);
 const MAX_BACKOFF: Duration = Duration::from_secs(4);
 const ABORT_TIME: Duration = Duration::from_secs(5);
 const MAX_REASON_CHARS: usize = 500;
+const NO_AUTHORITIES: AmazonS3ConfigKey = AmazonS3ConfigKey::Client(ClientConfigKey::NoSystemCertificates);
 
 /// The objects below a prefix.
 #[derive(Clone)]
@@ -72,12 +74,15 @@ impl Bucket {
             Some(Some("http")) => builder.with_allow_http(true),
             _ => return Err(io::Error::other("AWS_ENDPOINT_URL must look like https://HOST or http://HOST:PORT")),
         };
+        // The HTTP client takes the provider of the process. An error means that there is one already.
+        let _ = rustls::crypto::ring::default_provider().install_default();
         let runtime = Arc::new(tokio::runtime::Builder::new_current_thread().enable_all().build()?);
-        Ok(Bucket {
-            s3: builder.build().map_err(explain)?,
-            prefix: Path::parse(prefix).map_err(io::Error::other)?,
-            runtime,
-        })
+        // The library fails on a system without certificate authorities, but a server without TLS needs none.
+        let s3 = builder.clone().build().or_else(|error| match scheme.flatten().as_deref() {
+            Some("http") => builder.with_config(NO_AUTHORITIES, "true").build(),
+            _ => Err(error),
+        });
+        Ok(Bucket { s3: s3.map_err(explain)?, prefix: Path::parse(prefix).map_err(io::Error::other)?, runtime })
     }
 
     /// Takes `BUCKET/PREFIX/NAME`, and also returns the name.
