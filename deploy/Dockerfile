@@ -14,7 +14,7 @@ ARG CREMA_COMMIT
 # The caches are not part of the layer, so the same step must copy the binary out of them.
 RUN --mount=type=cache,target=/usr/local/cargo/registry \
     --mount=type=cache,target=/src/target \
-    cargo build --release --locked -p crema-node --bin crema && cp target/release/crema /crema
+    cargo build --profile dist --locked -p crema-node --bin crema && cp target/dist/crema /crema
 
 # The same Debian release as the builder, because the binary needs its C library.
 FROM debian:bookworm-slim

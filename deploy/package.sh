@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Builds the packages of this commit: an archive, the crates and, where dpkg-dev is installed, a Debian package.
 # Usage: deploy/package.sh [DIR]     DIR is target/dist by default.
-# CREMA_BIN names a program to pack instead of a release build. tests/install/run.sh tests the result.
+# CREMA_BIN names a program to pack instead of a build with the profile dist. tests/install/run.sh tests the result.
 set -euo pipefail
 umask 022
 
@@ -18,8 +18,8 @@ target=${CARGO_TARGET_DIR:-target}
 crates=(crema-core crema-gossip crema-shard crema-node protobuf-build)
 
 if [ -z "${CREMA_BIN:-}" ]; then
-  cargo build --release --locked -p crema-node --bin crema
-  cp "$target/release/crema" "$work"
+  cargo build --profile dist --locked -p crema-node --bin crema
+  cp "$target/dist/crema" "$work"
 fi
 strip "$work/crema"
 number=$("$work/crema" --version | cut -d' ' -f2)
@@ -87,7 +87,7 @@ crates() {
   cp Cargo.lock LICENSE "$work/$name"
   {
     printf '[workspace]\nresolver = "3"\nmembers = ["crema-*"]\n\n'
-    sed -n '/^\[profile.release\]/,/^$/p' Cargo.toml
+    sed -nE '/^\[profile.(release|dist)\]/,/^$/p' Cargo.toml
     printf '[patch.crates-io]\n'
   } >"$work/$name/Cargo.toml"
   for crate in "${crates[@]}"; do

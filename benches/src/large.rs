@@ -177,7 +177,7 @@ pub(crate) fn run(args: &Args) -> Result<()> {
 pub(crate) fn command() -> String {
     let program = std::env::var("CREMA_BIN").map_or(String::new(), |path| format!("CREMA_BIN={path} "));
     let flags: Vec<String> = std::env::args().skip(1).collect();
-    format!("{program}cargo run -p crema-benches --release -- {}", flags.join(" "))
+    format!("{program}cargo run -p crema-benches --profile {} -- {}", binary::profile(), flags.join(" "))
 }
 
 fn row(variant: Variant, own: &[Sample], all: &BTreeMap<Variant, Vec<Sample>>) -> Vec<String> {

@@ -1,6 +1,7 @@
 //! Benchmarks of Crema, with real processes or with a state machine in this process.
 //!
-//! Run with `--release`. The benchmarks build `crema` in the same profile.
+//! Run with `--release`, or with `--profile dist` for published figures and for floods. The benchmarks build `crema` in
+//! the same profile.
 // A benchmark prints its results.
 #![allow(clippy::print_stdout)]
 
@@ -45,7 +46,7 @@ use std::process::ExitCode;
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// Benchmarks of Crema. Build with --release.
+/// Benchmarks of Crema. Build with --release, or with --profile dist to measure the program that users get.
 #[derive(Parser)]
 #[command(name = "crema-benches")]
 struct Args {

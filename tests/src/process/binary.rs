@@ -31,7 +31,7 @@ fn find() -> Result<PathBuf> {
     let output = Command::new(&cargo)
         // Only this package: a build of the whole workspace would include the mutants.
         .args(["build", "-p", "crema-node", "--bin", "crema", "--message-format", "json-render-diagnostics"])
-        .args(["--profile", &profile_of(&exe), "--manifest-path"])
+        .args(["--profile", &profile(), "--manifest-path"])
         .arg(&manifest)
         .stdin(Stdio::null())
         .output()
@@ -50,6 +50,11 @@ fn executable_in(messages: &str) -> Option<PathBuf> {
         .filter_map(|line| serde_json::from_str::<serde_json::Value>(line).ok())
         .filter(|m| m["reason"] == "compiler-artifact" && m["target"]["name"] == "crema")
         .find_map(|m| m["executable"].as_str().map(PathBuf::from))
+}
+
+/// The cargo profile of this program, and so of the `crema` that it builds.
+pub fn profile() -> String {
+    profile_of(&std::env::current_exe().unwrap_or_default())
 }
 
 /// The cargo profile of `exe`. `dev` uses the directory `debug`.
