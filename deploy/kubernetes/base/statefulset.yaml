@@ -66,7 +66,7 @@ spec:
               app: crema
       containers:
         - name: crema
-          image: crema:0.2.0
+          image: crema:0.3.0-dev
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true

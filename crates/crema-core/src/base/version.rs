@@ -23,13 +23,14 @@
 //! | 14 | a pause of expiry for imports, and the entries that split and merge shards |
 //! | 15 | leases of followers, and lists of channels between nodes |
 //! | 16 | the changes in `tests/golden/version-16.txt` |
+//! | 17 | the changes in `tests/golden/version-17.txt` |
 
 use crate::limits::{MAX_ENCODED_BYTES, MAX_VALUE_BYTES, PLAIN_REQUEST_BYTES, PLAIN_VALUE_BYTES};
 use serde::Serialize;
 
 /// The newest cluster version that this program knows. Clients can use only what an operator has finalised. Raise it once
 /// after each release: all changes until the next release share it.
-pub const CLUSTER_VERSION: u32 = 16;
+pub const CLUSTER_VERSION: u32 = 17;
 /// The first cluster version with requests over several shards.
 pub const CROSS_SHARD_VERSION: u32 = 11;
 /// The first cluster version with users and settings in the table.
