@@ -9,6 +9,7 @@ pub mod binary;
 pub mod bucket;
 pub mod child;
 pub mod cluster;
+pub mod expectations;
 pub mod flood;
 pub mod greedy;
 pub mod http;
