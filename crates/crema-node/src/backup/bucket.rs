@@ -75,7 +75,7 @@ impl Bucket {
             _ => return Err(io::Error::other("AWS_ENDPOINT_URL must look like https://HOST or http://HOST:PORT")),
         };
         // The HTTP client takes the provider of the process. An error means that there is one already.
-        let _ = rustls::crypto::ring::default_provider().install_default();
+        let _ = (*crema_gossip::secure::provider()).clone().install_default();
         let runtime = Arc::new(tokio::runtime::Builder::new_current_thread().enable_all().build()?);
         // The library fails on a system without certificate authorities, but a server without TLS needs none.
         let s3 = builder.clone().build().or_else(|error| match scheme.flatten().as_deref() {
