@@ -4,7 +4,7 @@ use super::cluster::{self, Cluster};
 use super::load::{WriterReport, check_acknowledged};
 use super::ports::{self, Use};
 use super::resp::{Client, Value};
-use super::{Failure, Process, Scratch, eventually};
+use super::{Failure, Process, Scratch, eventually, http};
 use std::net::SocketAddr;
 use std::process::ExitStatus;
 use std::time::Duration;
@@ -56,6 +56,15 @@ pub fn until_reply_has(client: &mut Client, command: &str, part: &str) {
     eventually(part, REPLY, || match shown(&client.call(command).unwrap()) {
         reply if reply.contains(part) => Ok(()),
         reply => Err(Failure::new(reply)),
+    })
+    .unwrap();
+}
+
+/// Waits until the problems of this node contain the text.
+pub fn expect_problem(cluster: &Cluster, node: u64, kind: &str) {
+    eventually(kind, REPLY, || {
+        let problems = http::get_json(cluster.addr(node, Use::Http), "/v1/overview")?["problems"].to_string();
+        if problems.contains(kind) { Ok(()) } else { Err(Failure::new(problems)) }
     })
     .unwrap();
 }

@@ -10,16 +10,15 @@ mod scripts;
 mod surface;
 mod voters;
 
-use crema_tests::process::cluster::{self, Cluster};
+use crema_tests::process::cluster::Cluster;
 use crema_tests::process::expectations::*;
-use crema_tests::process::load::{Load, WriterReport, check_acknowledged};
+use crema_tests::process::load::Load;
 use crema_tests::process::ports::{self, Use};
 use crema_tests::process::resp::{Client, Value};
-use crema_tests::process::{Failure, Keeps, NO_DEADLINE, Process, Scratch, WITH_PARENT, eventually, http, turn};
+use crema_tests::process::{Failure, Keeps, NO_DEADLINE, Scratch, WITH_PARENT, eventually, http, turn};
 use rustix::process::Signal;
 use std::io::Write;
 use std::net::{Ipv4Addr, SocketAddr, TcpStream, UdpSocket};
-use std::process::ExitStatus;
 use std::time::Duration;
 
 #[test]
@@ -222,7 +221,7 @@ fn one_node_goes_on_when_the_other_two_stop_and_warns_that_it_has_no_disk() {
     let flags = [NO_DEADLINE, "--stop-grace-ms=50000", "--ephemeral=false"];
     let mut cluster = Cluster::ready_keeping(Keeps::Memory, 3, 2, &flags).unwrap();
     assert!(cluster.process(1).stderr().contains("this node has no data_dir"));
-    restores::expect_problem(&cluster, 1, "no-disk");
+    expect_problem(&cluster, 1, "no-disk");
     dialogue(&mut client(&cluster, 2), "MSET a 1 b 2 -> OK");
     cluster.process(2).signal(Signal::TERM).unwrap();
     assert!(cluster.terminate(3, REPLY).unwrap().success() && cluster.process(2).wait(REPLY).unwrap().success());

@@ -1,7 +1,7 @@
 //! Nodes that return with an older copy of their data directory.
 
 use crate::copies::{command_line, copy_directory};
-use crate::{NO_DEADLINE, REPLY, client, dialogue, expect, expect_exit};
+use crate::{NO_DEADLINE, REPLY, client, dialogue, expect, expect_exit, expect_problem};
 use crema_tests::process::ports::{self, Use};
 use crema_tests::process::resp::{Client, Value};
 use crema_tests::process::{Cluster, Failure, Keeps, Process, cluster, eventually, http, turn};
@@ -22,14 +22,6 @@ pub(super) fn start_with(cluster: &mut Cluster, node: u64, copy: &Path) {
     std::fs::remove_dir_all(cluster.data_dir(node)).unwrap();
     copy_directory(copy, &cluster.data_dir(node));
     cluster.restart(node).unwrap();
-}
-
-pub(super) fn expect_problem(cluster: &Cluster, node: u64, kind: &str) {
-    eventually(kind, REPLY, || {
-        let problems = http::get_json(cluster.addr(node, Use::Http), "/v1/overview")?["problems"].to_string();
-        if problems.contains(kind) { Ok(()) } else { Err(Failure::new(problems)) }
-    })
-    .unwrap();
 }
 
 #[test]
