@@ -33,6 +33,20 @@ pub enum CacheError {
         /// The reason.
         reason: String,
     },
+    /// Not executed, because the operation depends on a stored value that its Rust type cannot read, or has read only in
+    /// part. The value is unchanged. See [`crate::Typed`].
+    #[error(
+        "not executed: the value of {} does not fit its type ({reason}): use the type that has written it, or replace \
+         it with put",
+        .key.escape_ascii()
+    )]
+    #[non_exhaustive]
+    UnreadableValue {
+        /// The key of the value.
+        key: bytes::Bytes,
+        /// The reason.
+        reason: String,
+    },
     /// A command of a pipeline, a transaction or a script has failed. The other ones may have been executed.
     #[error("partly executed: {reason}")]
     #[non_exhaustive]
@@ -89,6 +103,10 @@ pub enum StartError {
     /// Any other failure.
     #[error("{0}")]
     Failed(String),
+}
+
+pub(crate) fn unreadable_value(key: &[u8], reason: String) -> CacheError {
+    CacheError::UnreadableValue { key: bytes::Bytes::copy_from_slice(key), reason }
 }
 
 pub(crate) fn voter_error(error: VoterError) -> CacheError {

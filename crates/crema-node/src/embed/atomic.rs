@@ -11,6 +11,7 @@ use crate::embed::collections::{AsElement, Element, encode};
 use crate::embed::conflicts::Conflicts;
 use crate::embed::connections::command::Command;
 use crate::embed::connections::request::{Request, checked};
+use crate::embed::partial_reads::PartialReads;
 use crate::embed::typed::Typed;
 use crate::error::{CacheError, Result};
 use crate::operations::values::{check_value, expire_after, found, key_ref, set_op, unexpected};
@@ -57,7 +58,7 @@ enum Condition {
 #[derive(Clone)]
 struct Test(Arc<Accepts>);
 
-type Accepts = dyn Fn(Option<&[u8]>) -> bool + Send + Sync;
+type Accepts = dyn Fn(Option<&[u8]>, &PartialReads) -> Result<bool> + Send + Sync;
 
 impl std::fmt::Debug for Test {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -103,13 +104,19 @@ impl Atomic {
         self.require(key.as_ref(), Condition::Absent)
     }
 
-    /// [`Typed::get`] must return `expected`. The batch keeps that until its commit.
+    /// The value must be `expected`, or absent for `None`. The batch keeps `expected` until its commit.
+    ///
+    /// The commit fails with [`CacheError::UnreadableValue`] if `T` cannot read the value. It also fails if the batch
+    /// would destroy a field of it that `T` does not know.
     pub fn if_value<T>(self, values: &Typed<T>, id: impl Display, expected: Option<T>) -> Self
     where
         T: Serialize + DeserializeOwned + PartialEq + Send + Sync + 'static,
     {
         let (key, values) = (values.key(id), values.clone());
-        let test = move |bytes: Option<&[u8]>| bytes.and_then(|bytes| values.decode(bytes)) == expected;
+        let own_key = key.clone();
+        let test = move |bytes: Option<&[u8]>, partial: &PartialReads| {
+            values.read(&own_key, bytes, Some(partial)).map(|value| value == expected)
+        };
         self.require(key.as_bytes(), Condition::Fits(Test(Arc::new(test))))
     }
 
@@ -251,15 +258,20 @@ impl Atomic {
             _ => None,
         }));
         let reads = tests.iter().map(|(key, _)| Ok(Get { key: key_ref(key)? }.into())).collect();
-        let mut conditions = Vec::with_capacity(tests.len());
+        let (mut conditions, partial) = (Vec::with_capacity(tests.len()), PartialReads::default());
         for ((key, test), reply) in tests.iter().zip(self.cache.backend().execute_each(reads).await) {
             let value = found(reply?)?;
-            if !test(value.as_deref()) {
+            if !test(value.as_deref(), &partial)? {
                 return Ok(None);
             }
             conditions.push((key.to_vec(), value.map_or(Condition::Absent, Condition::Equal)));
         }
+        partial.allow_all(&self.changes)?;
         Ok(Some(conditions))
+    }
+
+    pub(super) fn changes(&self) -> &[Command] {
+        &self.changes
     }
 
     pub(super) fn has_conditions(&self) -> bool {

@@ -10,6 +10,7 @@ use crate::embed::connections::command::Command;
 use crate::embed::connections::decode::decode;
 use crate::embed::connections::request::{Request, checked};
 use crate::embed::connections::watched::Watched;
+use crate::embed::partial_reads::PartialReads;
 use crate::error::{CacheError, Result};
 use crate::operations::batch::length_of_part;
 use crate::operations::values::{check_value, unexpected};
@@ -39,7 +40,7 @@ pub(super) struct Backend {
 enum Route {
     Node(CacheClient),
     Remote,
-    Transaction(Arc<Watched>),
+    Transaction(Arc<Watched>, Arc<PartialReads>),
 }
 
 impl Backend {
@@ -47,12 +48,17 @@ impl Backend {
         Backend { connections, route: node.map_or(Route::Remote, Route::Node) }
     }
 
-    pub(super) fn in_transaction(&self, watched: Arc<Watched>) -> Backend {
-        Backend { connections: self.connections.clone(), route: Route::Transaction(watched) }
+    pub(super) fn in_transaction(&self, watched: Arc<Watched>, partial: Arc<PartialReads>) -> Backend {
+        Backend { connections: self.connections.clone(), route: Route::Transaction(watched, partial) }
     }
 
     pub(super) fn is_in_transaction(&self) -> bool {
-        matches!(self.route, Route::Transaction(_))
+        matches!(self.route, Route::Transaction(..))
+    }
+
+    /// `None` outside a transaction.
+    pub(super) fn partial_reads(&self) -> Option<&PartialReads> {
+        if let Route::Transaction(_, partial) = &self.route { Some(partial) } else { None }
     }
 
     pub(super) fn node(&self) -> Option<&CacheClient> {
@@ -69,7 +75,7 @@ impl Backend {
 
     pub(super) async fn call<T: DeserializeOwned>(&self, command: &Command) -> Result<T> {
         match &self.route {
-            Route::Transaction(watched) => decode(&watched.read(command).await?),
+            Route::Transaction(watched, _) => decode(&watched.read(command).await?),
             _ => self.connections.call(&Request::new(command)?).await?.decode(),
         }
     }
@@ -77,7 +83,7 @@ impl Backend {
     /// The reply of one command, unless it is an error.
     async fn send(&self, command: Command) -> Result<Bytes> {
         match &self.route {
-            Route::Transaction(watched) => watched.read(&command).await,
+            Route::Transaction(watched, _) => watched.read(&command).await,
             _ => self.connections.call(&Request::new(&command)?).await?.only(),
         }
     }
@@ -128,7 +134,7 @@ impl Backend {
 
     async fn send_each(&self, ops: &[(usize, Op<'_>)]) -> Result<Vec<Result<Bytes>>> {
         let commands = ops.iter().map(|(_, op)| command_of(op)).collect::<Result<Vec<_>>>()?;
-        if let Route::Transaction(_) = self.route {
+        if self.is_in_transaction() {
             return Ok(futures_util::future::join_all(commands.into_iter().map(|command| self.send(command))).await);
         }
         let replies = self.connections.call(&Request::new(&Command::pipeline(commands))?).await?;

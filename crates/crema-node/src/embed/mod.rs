@@ -19,6 +19,7 @@ pub(crate) mod lock;
 pub(crate) mod memberlist;
 pub(crate) mod node;
 pub(crate) mod operate;
+mod partial_reads;
 pub(crate) mod readable;
 pub(crate) mod scan;
 #[cfg(feature = "sim")]

@@ -7,6 +7,7 @@ use crate::embed::conflicts::Conflicts;
 use crate::embed::connections::command::Command;
 use crate::embed::connections::request::Replies;
 use crate::embed::connections::watched::Watched;
+use crate::embed::partial_reads::PartialReads;
 use crate::embed::readable::Readable;
 use crate::error::{CacheError, Result};
 use bytes::Bytes;
@@ -22,9 +23,14 @@ where
     let mut conflicts = Conflicts::new();
     loop {
         let watched = Arc::new(Watched::begin(cache.backend().connections()).await?);
-        let reads = DistributedCache::of(None, cache.backend().in_transaction(watched.clone()), String::new());
+        let partial = Arc::new(PartialReads::default());
+        let backend = cache.backend().in_transaction(watched.clone(), partial.clone());
+        let reads = DistributedCache::of(None, backend, String::new());
         let (changes, result) = match decide(Transaction { reads }).await {
-            Ok((changes, result)) => (changes, Ok(result)),
+            Ok((changes, result)) => match partial.allow_all(changes.changes()) {
+                Ok(()) => (changes, Ok(result)),
+                Err(error) => (cache.atomic(), Err(E::from(error))),
+            },
             Err(error) => (cache.atomic(), Err(error)),
         };
         if changes.has_conditions() {
@@ -54,6 +60,10 @@ impl Transaction {
     }
 
     /// The same typed values or collection, for reads in this transaction. Its writes fail with [`CacheError::Invalid`].
+    ///
+    /// Here, a typed value that does not fit its type is no miss: its read fails with [`CacheError::UnreadableValue`]. The
+    /// transaction also gets that error if it replaces or deletes a typed value, or a value in a hash, in which a read has
+    /// skipped an unknown field.
     pub fn read<H: Readable>(&self, handle: &H) -> H {
         handle.through(&self.reads)
     }

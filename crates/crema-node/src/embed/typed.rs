@@ -4,8 +4,9 @@ use crate::embed::cache::DistributedCache;
 use crate::embed::conflicts::Conflicts;
 use crate::embed::encoding::Encoding;
 use crate::embed::load::LoadError;
+use crate::embed::partial_reads::{NO_FIELD, PartialReads};
 use crate::embed::readable::{Readable, sealed};
-use crate::error::{CacheError, Result};
+use crate::error::{CacheError, Result, unreadable_value};
 use crema_shard::ReadLevel;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -41,8 +42,13 @@ use std::time::Duration;
 /// that serializes differently each time is not compared.
 ///
 /// **Changed types.** A value also has a fingerprint of its type: the names of its fields, and their types. If you change
-/// the type, old values are misses, and not errors. While two versions of your program run, each replaces the values of
-/// the other one, and loads more often. Give the new type another name to avoid this.
+/// the type, old values are misses for `get` and `get_or_load`. While two versions of your program run, each replaces the
+/// values of the other one, and loads more often. Give the new type another name to avoid this.
+///
+/// A write that depends on a value never takes it for absent. If `T` cannot read it, [`Typed::update`],
+/// [`Typed::compare_and_set`], [`Atomic::if_value`](crate::Atomic::if_value) and reads in transactions fail with
+/// [`CacheError::UnreadableValue`], and change nothing. They also refuse to replace or delete a value with a field that
+/// `T` does not know. `put` and `delete` work on any value.
 ///
 /// The fingerprint cannot see that a field has another meaning, or another unit. Change [`Typed::with_version`] then.
 pub struct Typed<T> {
@@ -102,13 +108,14 @@ impl DistributedCache {
 }
 
 impl<T: Serialize + DeserializeOwned> Typed<T> {
-    /// Stores values as JSON, which other programs can read and write, too. A value that does not fit the type is a miss.
+    /// Stores values as JSON, which other programs can read and write, too. A value that does not fit the type is
+    /// treated like one of a changed type.
     pub fn json(mut self) -> Self {
         self.encoding.is_json = true;
         self
     }
 
-    /// Values of other versions are misses. By default 0.
+    /// Values of other versions are treated like those of a changed type. By default 0.
     ///
     /// In JSON, the version is white space after the text. So other programs can read each version, but write only 0.
     pub fn with_version(mut self, version: u32) -> Self {
@@ -124,15 +131,17 @@ impl<T: Serialize + DeserializeOwned> Typed<T> {
 
     /// Returns the value with this id.
     pub async fn get(&self, id: impl Display) -> Result<Option<T>> {
-        Ok(self.cache.get_with(self.key(id), self.level).await?.and_then(|value| self.decode(&value)))
+        let key = self.key(id);
+        let bytes = self.cache.get_with(&key, self.level).await?;
+        self.found(&key, bytes.as_deref())
     }
 
     /// Returns many values in the order of their ids, like [`DistributedCache::get_many`]. These reads are always
     /// linearizable.
     pub async fn get_many<I: Display>(&self, ids: impl IntoIterator<Item = I>) -> Vec<Result<Option<T>>> {
-        let keys = ids.into_iter().map(|id| self.key(id));
-        let values = self.cache.get_many(keys).await.into_iter();
-        values.map(|value| Ok(value?.and_then(|value| self.decode(&value)))).collect()
+        let keys = Vec::from_iter(ids.into_iter().map(|id| self.key(id)));
+        let values = self.cache.get_many(keys.clone()).await;
+        keys.iter().zip(values).map(|(key, bytes)| self.found(key, bytes?.as_deref())).collect()
     }
 
     /// Stores a value without an expiry.
@@ -155,6 +164,8 @@ impl<T: Serialize + DeserializeOwned> Typed<T> {
     /// `change` gets the present value. If another client changes the value meanwhile, `change` is called again, so it must
     /// have no other effects. After 30 s of such conflicts, this fails with [`CacheError::NotApplied`].
     ///
+    /// `None` means that the key is absent. A value of another type gives [`CacheError::UnreadableValue`], and stays.
+    ///
     /// ```
     /// # use crema_node::{CacheConfig, DistributedCache, Update};
     /// # #[tokio::main]
@@ -175,13 +186,14 @@ impl<T: Serialize + DeserializeOwned> Typed<T> {
         let _turn = conflicts.turn(queue.lock()).await?;
         loop {
             let old = self.cache.get(&key).await?;
-            let (old, present) = (old.as_deref(), || old.as_deref().and_then(|bytes| self.decode(bytes)));
-            let (bytes, ttl, value) = match change(present()) {
-                Update::Keep => return Ok(present()),
+            let (old, partial) = (old.as_deref(), PartialReads::default());
+            let (bytes, ttl, value) = match change(self.read(&key, old, Some(&partial))?) {
+                Update::Keep => return self.read(&key, old, None),
                 Update::Delete => (None, None, None),
                 Update::Put(value) => (Some(self.encode(&value)?), None, Some(value)),
                 Update::PutWithTtl(value, ttl) => (Some(self.encode(&value)?), Some(ttl), Some(value)),
             };
+            partial.allow(key.as_bytes(), None)?;
             let is_done = match (bytes, ttl, old) {
                 (Some(new), Some(ttl), _) => self.cache.compare_and_set_with_ttl(&key, old, new, ttl).await?,
                 (Some(new), None, _) => self.cache.compare_and_set(&key, old, new).await?,
@@ -195,8 +207,9 @@ impl<T: Serialize + DeserializeOwned> Typed<T> {
         }
     }
 
-    /// Stores `new` if [`Typed::get`] would return `expected`, in one atomic step. Returns whether it did. The expiry does
-    /// not change.
+    /// Stores `new` if the value is `expected`, in one atomic step. Returns whether it did. The expiry does not change.
+    ///
+    /// `None` means that the key must be absent. A value of another type gives [`CacheError::UnreadableValue`], and stays.
     pub async fn compare_and_set(&self, id: impl Display, expected: Option<&T>, new: &T) -> Result<bool>
     where
         T: PartialEq,
@@ -205,9 +218,11 @@ impl<T: Serialize + DeserializeOwned> Typed<T> {
         loop {
             // Equal values can have different bytes.
             let old = self.cache.get(&key).await?;
-            if old.as_deref().and_then(|bytes| self.decode(bytes)).as_ref() != expected {
+            let partial = PartialReads::default();
+            if self.read(&key, old.as_deref(), Some(&partial))?.as_ref() != expected {
                 return Ok(false);
             }
+            partial.allow(key.as_bytes(), None)?;
             if self.cache.compare_and_set(&key, old.as_deref(), &new).await? {
                 return Ok(true);
             }
@@ -236,11 +251,11 @@ impl<T: Serialize + DeserializeOwned> Typed<T> {
             let value = loader().await.map_err(Failure::Loader)?;
             self.encode(&value).map_err(Failure::Type)
         };
-        let accepts = |value: &[u8]| self.decode(value).is_some();
+        let (key, accepts) = (self.key(id), |value: &[u8]| self.encoding.decode::<T>(value).is_some());
         let unreadable =
             || CacheError::Invalid(format!("a value of {:?} does not return from its own bytes", self.name));
-        Err(match self.cache.entry(self.key(id)).load_unless(ttl, &accepts, load).await {
-            Ok(value) => return self.decode(&value).ok_or_else(|| unreadable().into()),
+        Err(match self.cache.entry(&key).load_unless(ttl, &accepts, load).await {
+            Ok(value) => return self.found(&key, Some(&value[..]))?.ok_or_else(|| unreadable().into()),
             Err(LoadError::Loader(Failure::Loader(error))) => LoadError::Loader(error),
             Err(LoadError::Loader(Failure::Type(error)) | LoadError::Cache(error)) => LoadError::Cache(error),
             Err(LoadError::OtherLoader(error)) => LoadError::OtherLoader(error),
@@ -256,8 +271,24 @@ impl<T: Serialize + DeserializeOwned> Typed<T> {
         self.encoding.encode(value).map_err(|why| CacheError::Invalid(format!("the value cannot be stored: {why}")))
     }
 
-    pub(super) fn decode(&self, bytes: &[u8]) -> Option<T> {
-        self.encoding.decode(bytes)
+    /// The result of a read that the program has asked for. In a transaction, writes depend on it.
+    fn found(&self, key: &str, bytes: Option<&[u8]>) -> Result<Option<T>> {
+        match self.cache.backend().partial_reads() {
+            None => Ok(bytes.and_then(|bytes| self.encoding.decode(bytes))),
+            partial => self.read(key, bytes, partial),
+        }
+    }
+
+    /// `None` only for an absent key. Adds the key to `partial` if its value has a field that `T` does not know.
+    pub(super) fn read(&self, key: &str, bytes: Option<&[u8]>, partial: Option<&PartialReads>) -> Result<Option<T>> {
+        let Some(bytes) = bytes else { return Ok(None) };
+        let read = self.encoding.read::<T>(bytes).map_err(|reason| unreadable_value(key.as_bytes(), reason))?;
+        if let Some(partial) = partial
+            && let Err(reason) = read.check_known()
+        {
+            partial.add(key.as_bytes(), NO_FIELD, reason);
+        }
+        Ok(Some(read.value))
     }
 }
 

@@ -24,6 +24,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use tokio::sync::{Notify, Semaphore, oneshot};
 
+mod changed_types;
 mod collections;
 mod configuration;
 mod coordination;

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::embed::cache::Expiry;
+use crate::embed::encoding::check_known_in_json;
 use std::collections::BTreeMap;
 
 handle! {
@@ -12,18 +13,19 @@ handle! {
 impl<T: Element> Hash<T> {
     /// Returns the value of a field.
     pub async fn get(&self, field: &str) -> Result<Option<T>> {
-        self.0.call("hget", &[field.as_bytes()]).await?.unless_nil(Answer::element)
+        self.0.call("hget", &[field.as_bytes()]).await?.unless_nil(|answer| self.value(field, answer))
     }
 
     /// Returns all fields. They must fit into the memory of clients: otherwise use [`Hash::scan`].
     pub async fn get_all(&self) -> Result<BTreeMap<String, T>> {
-        self.0.call("hgetall", &[]).await?.pairs(Answer::element, Answer::element)
+        let fields = self.0.call("hgetall", &[]).await?;
+        self.values(fields)
     }
 
     /// Returns a page of fields, and the cursor of the next page if there is one. The first cursor is 0.
     pub async fn scan(&self, cursor: u64) -> Result<(BTreeMap<String, T>, Option<u64>)> {
         let (fields, next) = self.0.scan("hscan", cursor).await?;
-        Ok((fields.pairs(Answer::element, Answer::element)?, next))
+        Ok((self.values(fields)?, next))
     }
 
     /// Stores a field without an expiry.
@@ -55,6 +57,24 @@ impl<T: Element> Hash<T> {
     /// When a field expires. `None` if it does not exist.
     pub async fn ttl(&self, field: &str) -> Result<Option<Expiry>> {
         self.call_on_expiry("hpttl", &[], field).await.map(Expiry::of_pttl)
+    }
+
+    fn values(&self, fields: Answer) -> Result<BTreeMap<String, T>> {
+        let fields: Vec<(String, Answer)> = fields.pairs(Answer::element, Ok)?;
+        fields.into_iter().map(|(field, answer)| self.value(&field, answer).map(|value| (field, value))).collect()
+    }
+
+    /// A transaction must not write a value back without the parts that `T` has skipped.
+    fn value(&self, field: &str, answer: Answer) -> Result<T> {
+        let bytes = answer.bytes()?;
+        let value = decode::<T>(bytes.clone())?;
+        if let Some(partial) = self.0.cache.backend().partial_reads()
+            && !is_text::<T>()
+            && let Err(reason) = check_known_in_json(&bytes, &value)
+        {
+            partial.add(self.key(), field.as_bytes(), reason);
+        }
+        Ok(value)
     }
 
     async fn call_on_expiry(&self, command: &str, options: &[&[u8]], field: &str) -> Result<i64> {

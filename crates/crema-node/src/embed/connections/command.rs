@@ -62,6 +62,12 @@ impl Command {
         Command(Form::One(words.iter().map(|word| word.to_vec()).collect()))
     }
 
+    /// Of a single command. Its name is word 0.
+    pub(crate) fn word(&self, index: usize) -> Option<&[u8]> {
+        let Form::One(words) = &self.0 else { return None };
+        words.get(index).map(Vec::as_slice)
+    }
+
     /// Those of a single command.
     pub(crate) fn words(&self) -> Option<OwnedArgs> {
         let Form::One(words) = &self.0 else { return None };

@@ -6,9 +6,12 @@
 //! | tagged | the same number with all bits inverted, then [`tagged`] | for types that must see what the bytes contain |
 //! | JSON | the text, then [`json_version`] | if the program asks for it |
 
+use fields::Syntax;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use std::borrow::Cow;
 
+mod fields;
 mod shape;
 mod tagged;
 #[cfg(test)]
@@ -50,24 +53,64 @@ impl Encoding {
         Ok([&(!self.head()).to_le_bytes(), &described.bytes[..]].concat())
     }
 
-    /// `None` for a value of another type or version.
+    /// `None` for a value that [`Encoding::read`] refuses.
     pub(super) fn decode<T: Serialize + DeserializeOwned>(self, bytes: &[u8]) -> Option<T> {
-        if self.is_json {
-            let json = (version_of_json(bytes) == self.version).then(|| serde_json::from_slice(bytes).ok());
-            // Earlier releases have written the compact form after `json().with_version(…)`.
-            return json.flatten().or_else(|| self.compact(bytes));
+        self.read(bytes).ok().map(|read| read.value)
+    }
+
+    /// The error says why these bytes are no `T`.
+    pub(super) fn read<T: Serialize + DeserializeOwned>(self, bytes: &[u8]) -> Result<Read<'_, T>, String> {
+        let mut json_error = None;
+        if self.is_json && version_of_json(bytes) == self.version {
+            match Read::of(Syntax::Json, bytes.into()) {
+                Ok(read) => return Ok(read),
+                Err(error) => json_error = Some(error),
+            }
         }
-        match bytes.strip_prefix(&(!self.head()).to_le_bytes()) {
-            // The shape cannot look into `tag`, `untagged` and `flatten`. So a changed type shows only here.
-            Some(described) => read_back(described, || tagged::from_bytes(described)).ok(),
-            None => self.compact(bytes),
+        if let Some(read) = self.of_same_shape(bytes) {
+            return Ok(read);
         }
+        Err(json_error.unwrap_or_else(|| "it has another type or version, or another client wrote it".to_owned()))
+    }
+
+    /// Reads the compact and the tagged form.
+    fn of_same_shape<T: Serialize + DeserializeOwned>(self, bytes: &[u8]) -> Option<Read<'_, T>> {
+        let Some(described) = bytes.strip_prefix(&(!self.head()).to_le_bytes()) else {
+            return self.compact(bytes).map(|value| Read { value, source: None });
+        };
+        // The shape cannot look into `tag`, `untagged` and `flatten`. So a changed type shows only here.
+        let value = read_back(described, || tagged::from_bytes(described)).ok()?;
+        Some(Read { value, source: Some((Syntax::Tagged, described.into())) })
     }
 
     fn compact<T: DeserializeOwned>(self, bytes: &[u8]) -> Option<T> {
         let (value, rest) = postcard::take_from_bytes(bytes.strip_prefix(&self.head().to_le_bytes())?).ok()?;
         rest.is_empty().then_some(value)
     }
+}
+
+/// A value, and what it was read from.
+pub(super) struct Read<'a, T> {
+    pub(super) value: T,
+    /// `None` for the compact form, of which a type can skip nothing.
+    source: Option<(Syntax, Cow<'a, [u8]>)>,
+}
+
+impl<'a, T: Serialize + DeserializeOwned> Read<'a, T> {
+    fn of(syntax: Syntax, bytes: Cow<'a, [u8]>) -> Result<Self, String> {
+        let value = syntax.read(&bytes)?;
+        Ok(Read { value, source: Some((syntax, bytes)) })
+    }
+
+    /// Fails if the stored value has a field that `T` does not know.
+    pub(super) fn check_known(&self) -> Result<(), String> {
+        self.source.as_ref().map_or(Ok(()), |(syntax, bytes)| syntax.check_known(bytes, &self.value))
+    }
+}
+
+/// Like [`Read::check_known`], for a `value` that was read from `text`.
+pub(super) fn check_known_in_json<T: Serialize + DeserializeOwned>(text: &[u8], value: &T) -> Result<(), String> {
+    Syntax::Json.check_known(text, value)
 }
 
 /// `value` is a `T`, or its borrowed form.

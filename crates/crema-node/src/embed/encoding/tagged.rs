@@ -18,7 +18,7 @@ pub(super) const SHORT_TUPLE: &str = "a tuple has skipped a field, so the places
 
 /// The position is the stored code. Only append.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-enum Token<'a> {
+pub(super) enum Token<'a> {
     /// Closes the last `Some`, `List` or `Map`.
     End,
     Some,
@@ -44,7 +44,7 @@ enum Token<'a> {
     Bytes(&'a [u8]),
 }
 
-fn first_token(bytes: &[u8]) -> Result<(Token<'_>, &[u8]), Error> {
+pub(super) fn first_token(bytes: &[u8]) -> Result<(Token<'_>, &[u8]), Error> {
     postcard::take_from_bytes(bytes).map_err(Error::custom)
 }
 

@@ -299,3 +299,71 @@ fn an_element_can_be_given_in_its_borrowed_form() {
     assert_eq!(to_json::<bytes::Bytes>(&[1_u8, 2][..]).unwrap(), b"[1,2]");
     assert_eq!(to_json::<[u8; 2]>(&[1_u8, 2][..]).unwrap(), b"[1,2]");
 }
+
+/// What a write would lose after `T` has read this text. Both forms with names must agree.
+#[track_caller]
+fn loss<T: Serialize + DeserializeOwned>(text: &str) -> Option<String> {
+    let described = tagged::describe(&serde_json::from_str::<Value>(text).unwrap()).unwrap().bytes;
+    let [json, tagged] = [(Syntax::Json, text.as_bytes()), (Syntax::Tagged, &described[..])]
+        .map(|(syntax, bytes)| Read::<T>::of(syntax, bytes.into()).unwrap().check_known().err());
+    assert_eq!(json, tagged);
+    json
+}
+
+#[test]
+fn an_unknown_field_is_found_wherever_it_is() {
+    #[derive(Serialize, Deserialize)]
+    #[serde(tag = "t")]
+    enum Event {
+        Paid { new: u8 },
+        Sent,
+    }
+    #[derive(Serialize, Deserialize)]
+    struct Around {
+        #[serde(flatten)]
+        user: User,
+    }
+    let losses = [
+        loss::<User>(r#"{"name": "a \"new\": {[", "new" : null}"#),
+        loss::<Vec<User>>(r#"[{"name": "a"}, {"name": "b", "new": {"name": []}}]"#),
+        loss::<HashMap<String, Option<User>>>(r#"{"new": null, "b": {"name": "b", "new": 0}}"#),
+        loss::<Vec<Event>>(r#"[{"t": "Paid", "new": 1}, {"t": "Sent", "new": 1}]"#),
+        loss::<Around>(r#"{"name": "a", "email": null, "new": false}"#),
+        loss::<Any>(r#"{"User": {"name": "a", "new": 1}}"#),
+        loss::<Untagged>(r#"{"inner": "Unit", "new": 1}"#),
+        loss::<Adjacent>(r#"{"t": "Pair", "c": [{"User": {"name": "a", "new": 1}}, 1]}"#),
+    ];
+    assert!(losses.iter().all(|loss| loss.as_ref().is_some_and(|why| why.contains("no field `new`"))), "{losses:?}");
+}
+
+#[test]
+fn a_known_field_is_no_loss_although_it_is_not_written_back() {
+    #[derive(Serialize, Deserialize)]
+    #[serde(tag = "t")]
+    enum Event {
+        Paid {
+            #[serde(alias = "payer")]
+            user: User,
+            #[serde(default, skip_serializing)]
+            #[allow(dead_code, reason = "it is being removed")]
+            coupon: String,
+        },
+    }
+    assert_eq!(loss::<User>(r#"{ "email": null, "n\u0061me": "a" }"#), None);
+    assert_eq!(loss::<Event>(r#"{"t": "Paid", "payer": {"name": "a"}, "coupon": "x"}"#), None);
+    assert_eq!(loss::<Flat>(r#"{"id": 1, "kept": "Unit"}"#), None);
+    assert_eq!(loss::<HashMap<IpAddr, u8>>(r#"{"0:0::1": 1}"#), None);
+    assert!(loss::<Event>(r#"{"t": "Paid", "payer": {"name": "a", "new": 1}}"#).is_some());
+}
+
+#[test]
+fn the_search_for_unknown_fields_has_a_limit_and_then_refuses() {
+    // Each attempt ends before the long text, so the test is fast.
+    let users = |count: usize| {
+        let text =
+            format!(r#"[{}{{"name": "{}"}}]"#, r#"{"name": "", "email": null},"#.repeat(count), "a".repeat(1 << 20));
+        as_json::<Vec<User>>(0).read::<Vec<User>>(text.as_bytes()).unwrap().check_known()
+    };
+    assert_eq!(users(50), Ok(()));
+    assert!(users(100).unwrap_err().contains("too many"));
+}

@@ -51,6 +51,7 @@ macro_rules! on_each_handle {
         }
     )*};
 }
+pub(super) use on_each_handle;
 
 on_each_handle! {
     keys_and_batches
