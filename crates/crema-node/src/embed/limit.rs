@@ -8,6 +8,8 @@ use crema_core::operation::lock::{MAX_BURST_US, Throttle};
 use crema_core::operation::string::GetDel;
 use std::time::Duration;
 
+const NO_NUMBER: &str = "the value is not a 64-bit integer";
+
 /// Limits how often something happens in the whole cluster. [`DistributedCache::rate_limiter`] creates it.
 ///
 /// It allows a burst of `limit` events, and after that one each `period / limit` (GCRA). So in the long run `limit` events
@@ -148,13 +150,20 @@ impl Counter {
 
     /// Returns the current number, and sets it to 0 in the same step. After [`CacheError::OutcomeUnknown`], the number may
     /// be lost.
+    ///
+    /// A value that is no number stays, and the call fails with [`CacheError::Invalid`]. Only if another client stores it
+    /// during the call, it is deleted, and [`CacheError::Unreadable`] contains it.
     pub async fn take(&self) -> Result<i64> {
-        number(found(self.cache.backend().execute(GetDel { key: key_ref(&self.key)? }.into()).await?)?)
+        // GETDEL would also delete a value that is no number.
+        self.get().await?;
+        let taken = found(self.cache.backend().execute(GetDel { key: key_ref(&self.key)? }.into()).await?)?;
+        number(taken.clone())
+            .map_err(|_| CacheError::Unreadable { bytes: taken.unwrap_or_default(), reason: NO_NUMBER.to_owned() })
     }
 }
 
 fn number(value: Option<Bytes>) -> Result<i64> {
     let Some(value) = value else { return Ok(0) };
     let number = std::str::from_utf8(&value).ok().and_then(|text| text.parse().ok());
-    number.ok_or_else(|| CacheError::Invalid("the value is not a 64-bit integer".to_owned()))
+    number.ok_or_else(|| CacheError::Invalid(NO_NUMBER.to_owned()))
 }

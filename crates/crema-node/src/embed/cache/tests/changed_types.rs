@@ -12,6 +12,7 @@ on_each_handle! {
     no_write_takes_another_type_of_key_for_absent
     no_write_loses_an_unknown_field_of_json
     a_transaction_keeps_the_unknown_fields_in_a_hash
+    counters_locks_and_limits_keep_the_value_of_another_client
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -147,4 +148,18 @@ async fn a_transaction_keeps_the_unknown_fields_in_a_hash(cache: DistributedCach
         }
     }
     assert_eq!((new.get("ada").await, new.get("bob").await), (Ok(Some(ada)), Ok(Some(NewWallet::default()))));
+}
+
+async fn counters_locks_and_limits_keep_the_value_of_another_client(cache: DistributedCache, node: DistributedCache) {
+    let keys = ["visits", "lock:job", "limit:api:ada"];
+    assert!(node.put_many(keys.map(|key| (key, "text"))).await.iter().all(Result::is_ok));
+    for result in [
+        cache.counter("visits").take().await.map(drop),
+        cache.counter("visits").with_period(PATIENCE).add(1).await.map(drop),
+        cache.lock("job").try_acquire().await.map(drop),
+        cache.rate_limiter("api", 1, PATIENCE).check("ada").await.map(drop),
+    ] {
+        assert!(matches!(result, Err(CacheError::Invalid(_))), "{result:?}");
+    }
+    assert_eq!(node.get_many(keys).await, keys.map(|_| Ok(Some(Bytes::from("text")))));
 }
