@@ -36,7 +36,8 @@ async fn open(setting: &[String]) -> Outcome<DistributedCache> {
 
 /// Gives each order the next number. An order that is sent again keeps its number, so clients can retry.
 async fn order(State(cache): State<DistributedCache>, Path(id): Path<String>) -> (StatusCode, String) {
-    let (numbers, last, id) = (&cache.typed::<u64>("order"), &cache.typed::<u64>("last"), &id);
+    // No database has these numbers, so they must survive a change of their type.
+    let (numbers, last, id) = (&cache.typed::<u64>("order").evolving(), &cache.typed::<u64>("last").evolving(), &id);
     let number = cache.transaction(|transaction: Transaction| async move {
         if let Some(number) = transaction.read(numbers).get(id).await? {
             return Ok((transaction.atomic(), number));

@@ -31,6 +31,7 @@
 //! | change values atomically | [`Typed::update`], [`DistributedCache::atomic`], [`DistributedCache::transaction`] |
 //! | send and receive messages | [`DistributedCache::publish`], [`DistributedCache::subscribe`] |
 //! | store values of my own types | [`DistributedCache::typed`] |
+//! | keep such values when their type changes | [`Typed::evolving`] |
 //! | keep many elements under one key | [`Hash`](struct@Hash), [`List`], [`Set`], [`SortedSet`] |
 //! | pass jobs to workers, and lose none | [`Stream`], [`Consumer`] |
 //! | load a missing value once in the whole cluster | [`DistributedCache::get_or_load`] |

@@ -86,7 +86,7 @@ impl DistributedCache {
     /// # #[tokio::main]
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// # let cache = DistributedCache::new(CacheConfig::new(1, "127.0.0.1:0".parse()?)).await?;
-    /// let (stock, orders) = (&cache.typed::<u32>("stock"), &cache.list::<String>("orders"));
+    /// let (stock, orders) = (&cache.typed::<u32>("stock").evolving(), &cache.list::<String>("orders"));
     /// stock.put("tea", &1).await?;
     /// let order = |transaction: crema_node::Transaction| async move {
     ///     let changes = transaction.atomic();

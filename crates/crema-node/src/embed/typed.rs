@@ -43,7 +43,8 @@ use std::time::Duration;
 ///
 /// **Changed types.** A value also has a fingerprint of its type: the names of its fields, and their types. If you change
 /// the type, old values are misses for `get` and `get_or_load`. While two versions of your program run, each replaces the
-/// values of the other one, and loads more often. Give the new type another name to avoid this.
+/// values of the other one, and loads more often. Give the new type another name to avoid this. For values that
+/// cannot be loaded again, use [`Typed::evolving`].
 ///
 /// A write that depends on a value never takes it for absent. If `T` cannot read it, [`Typed::update`],
 /// [`Typed::compare_and_set`], [`Atomic::if_value`](crate::Atomic::if_value) and reads in transactions fail with
@@ -112,6 +113,65 @@ impl<T: Serialize + DeserializeOwned> Typed<T> {
     /// treated like one of a changed type.
     pub fn json(mut self) -> Self {
         self.encoding.is_json = true;
+        self
+    }
+
+    /// Stores values so that they survive the changes of `T` that serde accepts, such as a new field with a default, a new
+    /// variant or a wider integer. Use it for values that cannot be loaded again. They are larger, because they contain
+    /// the names of their fields.
+    ///
+    /// With it, a value that `T` cannot read is no miss: `get` fails with [`CacheError::UnreadableValue`], too. Only
+    /// [`Typed::get_or_load`] replaces it. Together with [`Typed::json`], the values stay JSON.
+    ///
+    /// | A newer program has stored | An older program |
+    /// |---|---|
+    /// | a field that `T` lacks | reads the other fields. Writes that depend on the read fail if they replace or delete the value. |
+    /// | an unknown variant, or an integer that is too large | gets the error from reads, and from writes that depend on them |
+    ///
+    /// - Give a new field `skip_serializing_if`. Then older programs can change the values that do not use it.
+    /// - To remove a field, keep it with its type and `#[serde(default, skip_serializing)]`.
+    /// - An older program writes back what its type has made of a known field. So `#[serde(other)]` loses the name of a new
+    ///   variant, and `f32` loses the digits of an `f64`.
+    /// - Values from before this call stay readable until `T` changes. Then use [`Typed::evolving_from`].
+    ///
+    /// **Programs with Crema 0.2.0 or earlier take these values for absent, and overwrite them.** Upgrade all programs
+    /// first, and add this call in a later deploy.
+    pub fn evolving(mut self) -> Self {
+        self.encoding.is_evolving = true;
+        self
+    }
+
+    /// Like [`Typed::evolving`], but also reads the values that the type `Old` has stored without it.
+    ///
+    /// Such values do not contain the names of their fields. So keep a copy of the type as it was then, under any name.
+    /// serde converts it to `T`, and the next write stores the new form. A second call replaces `Old`.
+    ///
+    /// ```
+    /// # use crema_node::{CacheConfig, DistributedCache};
+    /// #[derive(serde::Serialize, serde::Deserialize)]
+    /// struct FirstWallet {
+    ///     cents: u32,
+    /// }
+    ///
+    /// #[derive(serde::Serialize, serde::Deserialize, Debug, PartialEq)]
+    /// struct Wallet {
+    ///     cents: u64,
+    ///     #[serde(default, skip_serializing_if = "Option::is_none")]
+    ///     owner: Option<String>,
+    /// }
+    ///
+    /// # #[tokio::main]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let cache = DistributedCache::new(CacheConfig::new(1, "127.0.0.1:0".parse()?)).await?;
+    /// cache.typed::<FirstWallet>("wallet").put(7, &FirstWallet { cents: 5000 }).await?;
+    /// let wallets = cache.typed::<Wallet>("wallet").evolving_from::<FirstWallet>();
+    /// assert_eq!(wallets.get(7).await?, Some(Wallet { cents: 5000, owner: None }));
+    /// # cache.shutdown().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn evolving_from<Old: Serialize + DeserializeOwned>(mut self) -> Self {
+        self.encoding = self.encoding.evolving_from::<Old>();
         self
     }
 
@@ -274,7 +334,7 @@ impl<T: Serialize + DeserializeOwned> Typed<T> {
     /// The result of a read that the program has asked for. In a transaction, writes depend on it.
     fn found(&self, key: &str, bytes: Option<&[u8]>) -> Result<Option<T>> {
         match self.cache.backend().partial_reads() {
-            None => Ok(bytes.and_then(|bytes| self.encoding.decode(bytes))),
+            None if !self.encoding.is_evolving => Ok(bytes.and_then(|bytes| self.encoding.decode(bytes))),
             partial => self.read(key, bytes, partial),
         }
     }

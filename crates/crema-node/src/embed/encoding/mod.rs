@@ -5,6 +5,9 @@
 //! | compact | the shape plus the version, then postcard | if possible. All releases read it. |
 //! | tagged | the same number with all bits inverted, then [`tagged`] | for types that must see what the bytes contain |
 //! | JSON | the text, then [`json_version`] | if the program asks for it |
+//! | evolving | [`EVOLVING`], the version, then [`tagged`] | if the program asks for it. It has no shape. |
+//!
+//! Each handle reads all forms but JSON, so that programs can change their form during a deploy.
 
 use fields::Syntax;
 use serde::Serialize;
@@ -20,21 +23,40 @@ mod tests;
 /// A `HashSet` of two items in one text has the other order by chance. So a difference counts only if it repeats so often.
 const READS: u32 = 32;
 
+/// No JSON and no UTF-8 begins like this.
+const EVOLVING: [u8; 4] = *b"\xffevo";
+
+/// Reads a stored value of one type, and returns it as tokens.
+type Describe = fn(Encoding, &[u8]) -> Option<Vec<u8>>;
+
 /// The form of one type's values.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Encoding {
     shape: u32,
     pub(super) version: u32,
     pub(super) is_json: bool,
+    pub(super) is_evolving: bool,
+    /// The shape of an earlier type, and the way to read its values.
+    earlier: Option<(u32, Describe)>,
 }
 
 impl Encoding {
     pub(super) fn of<T: DeserializeOwned>() -> Encoding {
-        Encoding { shape: shape::shape_of::<T>(), version: 0, is_json: false }
+        Encoding { shape: shape::shape_of::<T>(), version: 0, is_json: false, is_evolving: false, earlier: None }
+    }
+
+    pub(super) fn evolving_from<Old: Serialize + DeserializeOwned>(self) -> Encoding {
+        let describe: Describe =
+            |old, bytes| Some(tagged::describe(&old.of_same_shape::<Old>(bytes)?.value).ok()?.bytes);
+        Encoding { is_evolving: true, earlier: Some((shape::shape_of::<Old>(), describe)), ..self }
     }
 
     fn head(self) -> u32 {
         self.shape.wrapping_add(self.version)
+    }
+
+    fn evolving_head(self) -> Vec<u8> {
+        [EVOLVING, self.version.to_le_bytes()].concat()
     }
 
     pub(super) fn encode<T: Serialize + DeserializeOwned>(self, value: &T) -> Result<Vec<u8>, String> {
@@ -43,14 +65,16 @@ impl Encoding {
         }
         let described = tagged::describe(value)?;
         // After a skipped field, postcard reads the rest as anything, also as a tree that overflows the stack.
-        if !described.has_skipped
+        if !self.is_evolving
+            && !described.has_skipped
             && let Ok(compact) = postcard::to_extend(value, self.head().to_le_bytes().to_vec())
             && read_back::<T>(&described.bytes, || self.compact(&compact).ok_or_else(String::new)).is_ok()
         {
             return Ok(compact);
         }
         read_back::<T>(&described.bytes, || tagged::from_bytes(&described.bytes))?;
-        Ok([&(!self.head()).to_le_bytes(), &described.bytes[..]].concat())
+        let head = if self.is_evolving { self.evolving_head() } else { (!self.head()).to_le_bytes().to_vec() };
+        Ok([head, described.bytes].concat())
     }
 
     /// `None` for a value that [`Encoding::read`] refuses.
@@ -69,6 +93,13 @@ impl Encoding {
         }
         if let Some(read) = self.of_same_shape(bytes) {
             return Ok(read);
+        }
+        if let Some(described) = bytes.strip_prefix(&self.evolving_head()[..]) {
+            return Read::of(Syntax::Tagged, described.into());
+        }
+        if let Some(described) = self.earlier.and_then(|(shape, describe)| describe(Encoding { shape, ..self }, bytes))
+        {
+            return Read::of(Syntax::Tagged, described.into());
         }
         Err(json_error.unwrap_or_else(|| "it has another type or version, or another client wrote it".to_owned()))
     }

@@ -110,6 +110,10 @@ fn as_json<T: DeserializeOwned>(version: u32) -> Encoding {
     Encoding { version, is_json: true, ..Encoding::of::<T>() }
 }
 
+fn evolving<T: DeserializeOwned>() -> Encoding {
+    Encoding { is_evolving: true, ..Encoding::of::<T>() }
+}
+
 #[track_caller]
 fn expect_back<T: Serialize + DeserializeOwned + PartialEq + Debug>(encoding: Encoding, value: T) -> Vec<u8> {
     let bytes = encoding.encode(&value).unwrap();
@@ -126,6 +130,13 @@ fn random_values_of_random_types_come_back_and_stay_compact_where_that_has_worke
         let earlier = postcard::to_extend(&value, plain.head().to_le_bytes().to_vec()).unwrap_or_default();
         let has_worked = plain.decode::<Any>(&earlier).as_ref() == Some(&value);
         assert_eq!(bytes == earlier, has_worked);
+
+        for stored in [bytes, expect_back(evolving::<Any>(), value.clone())] {
+            for encoding in [plain, evolving::<Any>(), as_json::<Any>(0), evolving::<u8>().evolving_from::<Any>()] {
+                let read = encoding.read::<Any>(&stored).unwrap();
+                assert_eq!((read.check_known(), &read.value), (Ok(()), &value));
+            }
+        }
 
         let json = Encoding { is_json: true, ..plain };
         let text = json.encode(&value).ok();
@@ -366,4 +377,73 @@ fn the_search_for_unknown_fields_has_a_limit_and_then_refuses() {
     };
     assert_eq!(users(50), Ok(()));
     assert!(users(100).unwrap_err().contains("too many"));
+}
+
+#[test]
+fn evolving_bytes_do_not_change_and_have_a_version() {
+    let (second, ada) = (Encoding { version: 2, ..evolving::<User>() }, User { name: "Ada".into(), email: None });
+    let bytes = expect_back(second, ada.clone());
+    assert_eq!(bytes, b"\xffevo\x02\0\0\0\x03\x14\x04name\x14\x03Ada\x00");
+    assert_eq!(evolving::<User>().decode::<User>(&bytes), None);
+    assert!((0..bytes.len()).all(|cut| second.decode::<User>(&bytes[..cut]).is_none()));
+    assert_eq!(expect_back(Encoding { is_json: true, ..evolving::<User>() }, ada), br#"{"name":"Ada"}"#);
+}
+
+#[test]
+fn a_changed_type_reads_the_values_of_0_2_0_through_their_type() {
+    #[derive(Debug, PartialEq, Serialize, Deserialize)]
+    struct Member {
+        #[serde(default)]
+        visits: u32,
+        name: String,
+    }
+    let changed = evolving::<Member>().evolving_from::<User>();
+    // The compact form with an email, which `Member` lacks, and the tagged form without one.
+    let stored = [&b"\xf3\x92d\x1e\x03Ada\x01\x01a"[..], &b"\x0cm\x9b\xe1\x03\x14\x04name\x14\x03Ada\x00"[..]];
+    for (bytes, is_whole) in stored.into_iter().zip([false, true]) {
+        let read = changed.read::<Member>(bytes).unwrap();
+        assert_eq!((read.check_known().is_ok(), read.value), (is_whole, Member { visits: 0, name: "Ada".into() }));
+        assert_eq!(evolving::<Member>().decode::<Member>(bytes), None);
+        assert_eq!(Encoding { version: 1, ..changed }.decode::<Member>(bytes), None);
+    }
+}
+
+#[test]
+fn evolving_values_survive_what_serde_accepts() {
+    #[derive(Debug, PartialEq, Serialize, Deserialize)]
+    enum Old {
+        Open,
+        Paid { cents: u16, payer: String, rate: f32 },
+    }
+    #[derive(Debug, PartialEq, Serialize, Deserialize)]
+    enum New {
+        Refunded,
+        Paid {
+            #[serde(default)]
+            tip: u8,
+            #[serde(alias = "payer")]
+            user: Option<String>,
+            cents: i128,
+            rate: f64,
+        },
+        Open,
+    }
+    for written in [evolving::<Old>(), Encoding::of::<Old>()] {
+        for (old, new) in [
+            (Old::Open, New::Open),
+            (
+                Old::Paid { cents: 7, payer: "Ada".into(), rate: 0.5 },
+                New::Paid { tip: 0, user: Some("Ada".into()), cents: 7, rate: 0.5 },
+            ),
+        ] {
+            let bytes = expect_back(written, old);
+            let reader = if written.is_evolving { evolving::<New>() } else { evolving::<New>().evolving_from::<Old>() };
+            let read = reader.read::<New>(&bytes).unwrap();
+            assert_eq!((read.check_known(), read.value), (Ok(()), new));
+        }
+    }
+    let by_older =
+        |new: New| evolving::<Old>().read::<Old>(&expect_back(evolving::<New>(), new)).map(|read| read.value);
+    assert_eq!(by_older(New::Open), Ok(Old::Open));
+    assert!(by_older(New::Refunded).unwrap_err().contains("unknown variant `Refunded`"));
 }

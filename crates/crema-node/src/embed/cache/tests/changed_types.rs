@@ -3,6 +3,7 @@
 use super::handles::{on_each_handle, served};
 use super::*;
 use crate::{Atomic, Transaction, Typed, Update};
+use futures_util::future::join_all;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::fmt::Debug;
@@ -13,6 +14,8 @@ on_each_handle! {
     no_write_loses_an_unknown_field_of_json
     a_transaction_keeps_the_unknown_fields_in_a_hash
     counters_locks_and_limits_keep_the_value_of_another_client
+    an_older_program_refuses_what_it_cannot_keep
+    a_rolling_deploy_keeps_each_increment
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -162,4 +165,36 @@ async fn counters_locks_and_limits_keep_the_value_of_another_client(cache: Distr
         assert!(matches!(result, Err(CacheError::Invalid(_))), "{result:?}");
     }
     assert_eq!(node.get_many(keys).await, keys.map(|_| Ok(Some(Bytes::from("text")))));
+}
+
+async fn an_older_program_refuses_what_it_cannot_keep(cache: DistributedCache, node: DistributedCache) {
+    let (plain, new) = (cache.typed::<Wallet>("wallet"), node.typed::<NewWallet>("wallet").evolving());
+    let (old, seen) = (plain.clone().evolving(), Some(Wallet { cents: 5000 }));
+    new.put(1, &NewWallet { cents: 5000, bonus: Some(7) }).await.unwrap();
+    for wallets in [&plain, &old] {
+        assert_eq!(wallets.get(1).await, Ok(seen.clone()));
+        expect_refusals(&cache, wallets, seen.clone(), "`bonus`").await;
+    }
+
+    new.put(1, &NewWallet { cents: u64::MAX, bonus: None }).await.unwrap();
+    expect_refusals(&cache, &old, None, "expected u32").await;
+    assert!(matches!(old.get(1).await, Err(CacheError::UnreadableValue { .. })));
+    assert!(matches!(old.get_many([1, 2]).await[..], [Err(CacheError::UnreadableValue { .. }), Ok(None)]));
+    assert_eq!(plain.get(1).await, Ok(None));
+}
+
+async fn a_rolling_deploy_keeps_each_increment(cache: DistributedCache, node: DistributedCache) {
+    let (old, new) = (&node.typed::<Wallet>("wallet"), &cache.typed::<NewWallet>("wallet").evolving_from::<Wallet>());
+    old.put(1, &Wallet { cents: 5000 }).await.unwrap();
+    let add_old = || old.update(1, |wallet| Update::Put(Wallet { cents: wallet.unwrap_or_default().cents + 1 }));
+    let add_new = |bonus: Option<u32>| {
+        new.update(1, move |wallet| Update::Put(NewWallet { cents: wallet.unwrap_or_default().cents + 1, bonus }))
+    };
+    for _ in 0..5 {
+        let (olds, news) = tokio::join!(join_all([add_old(), add_old()]), join_all([add_new(None), add_new(None)]));
+        assert!(olds.iter().all(Result::is_ok) && news.iter().all(Result::is_ok), "{olds:?} {news:?}");
+    }
+    add_new(Some(7)).await.unwrap();
+    assert!(matches!(add_old().await, Err(CacheError::UnreadableValue { .. })));
+    assert_eq!(new.get(1).await, Ok(Some(NewWallet { cents: 5021, bonus: Some(7) })));
 }
