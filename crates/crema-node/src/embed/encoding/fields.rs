@@ -10,14 +10,13 @@ use super::tagged::{self, Token, first_token};
 use serde::Serialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use std::borrow::Cow;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-/// Step 2 reads the whole value for each missing field. It gives up after so many bytes.
-const MAX_PROBED_BYTES: usize = 64 << 20;
-/// Also a very large value can have some missing fields.
-const MIN_PROBED_FIELDS: usize = 16;
+/// Step 2 reads the whole value for each missing field. After so many bytes, it checks only one field of each kind.
+const MAX_PROBED_BYTES: usize = 4 << 20;
+const MAX_KINDS: usize = 256;
 
 /// A form that has the names of fields.
 #[derive(Clone, Copy, Debug)]
@@ -28,11 +27,31 @@ pub(super) enum Syntax {
 
 /// An entry of a struct or a map.
 struct Field<'a> {
-    /// A hash of its name, and of the names around it. The items of a list have the same one.
-    path: u64,
+    /// A hash of the names and positions that lead to its struct or map.
+    owner: u64,
     name: Cow<'a, str>,
     /// Where the name is stored.
     place: Range<usize>,
+}
+
+impl Field<'_> {
+    fn path(&self) -> u64 {
+        xxh3_64_with_seed(self.name.as_bytes(), self.owner)
+    }
+}
+
+/// A list, a map or an option whose end has not been reached.
+struct Open {
+    path: u64,
+    is_list: bool,
+    is_map: bool,
+    items: usize,
+}
+
+impl Open {
+    fn path_of_item(&self) -> u64 {
+        xxh3_64_with_seed(&self.items.to_le_bytes(), self.path)
+    }
 }
 
 impl Syntax {
@@ -52,15 +71,20 @@ impl Syntax {
         if again == stored {
             return Ok(());
         }
-        let (fields, mut missing) = (self.fields(stored), BTreeMap::<u64, i64>::new());
-        fields.iter().for_each(|field| *missing.entry(field.path).or_default() += 1);
-        self.fields(&again).iter().for_each(|field| *missing.entry(field.path).or_default() -= 1);
-        let most = (MAX_PROBED_BYTES / stored.len().max(1)).max(MIN_PROBED_FIELDS);
-        for (probed, field) in fields.iter().filter(|field| missing[&field.path] > 0).enumerate() {
-            if probed == most {
+        let (fields, written) = (self.fields(stored), BTreeSet::from_iter(self.fields(&again).iter().map(Field::path)));
+        let mut names = BTreeMap::<u64, u64>::new();
+        for field in &fields {
+            *names.entry(field.owner).or_default() ^= xxh3_64_with_seed(field.name.as_bytes(), 0);
+        }
+        // Fields are of one kind if they have the same name, and so have the fields beside them.
+        let mut kinds = BTreeSet::new();
+        for (earlier, field) in fields.iter().filter(|field| !written.contains(&field.path())).enumerate() {
+            let is_new = kinds.insert((&field.name, names[&field.owner]));
+            if kinds.len() > MAX_KINDS {
                 return Err(format!("the type does not write back `{}`, and too many others to check", field.name));
             }
-            if self.read::<T>(&self.with_duplicate(stored, field)).is_ok() {
+            let must_check = is_new || earlier < MAX_PROBED_BYTES / stored.len();
+            if must_check && self.with_duplicate(stored, field).is_none_or(|bytes| self.read::<T>(&bytes).is_ok()) {
                 return Err(format!("the type has no field `{}`, which a write would lose", field.name));
             }
         }
@@ -74,37 +98,71 @@ impl Syntax {
         }
     }
 
-    /// A map takes a key twice. So the copy holds `false`, which few maps take as a value.
-    fn with_duplicate(self, stored: &[u8], field: &Field<'_>) -> Vec<u8> {
-        let mut bytes = stored[..field.place.end].to_vec();
-        match self {
-            Syntax::Json => bytes.extend_from_slice(b":false,"),
-            Syntax::Tagged => crema_core::wire::put(&mut bytes, &Token::Bool(false)),
+    fn with_duplicate(self, stored: &[u8], field: &Field<'_>) -> Option<Vec<u8>> {
+        let rest = &stored[field.place.end..];
+        let (len, separator) = match self {
+            Syntax::Json => {
+                let colon = rest.iter().position(|byte| *byte == b':')?;
+                (colon + 1 + json_len(&rest[colon + 1..])?, &b","[..])
+            }
+            Syntax::Tagged => (tagged_len(rest)?, &b""[..]),
+        };
+        Some([&stored[..field.place.end + len], separator, &stored[field.place.start..]].concat())
+    }
+}
+
+/// The length of the first value.
+fn json_len(text: &[u8]) -> Option<usize> {
+    let mut values = serde_json::Deserializer::from_slice(text).into_iter::<IgnoredAny>();
+    values.next()?.ok()?;
+    Some(values.byte_offset())
+}
+
+/// The length of the first value.
+fn tagged_len(bytes: &[u8]) -> Option<usize> {
+    let (mut rest, mut depth) = (bytes, 0_usize);
+    loop {
+        let (token, after) = first_token(rest).ok()?;
+        rest = after;
+        match token {
+            Token::Some | Token::List | Token::Map => depth += 1,
+            Token::End => depth = depth.checked_sub(1)?,
+            _ => {}
         }
-        bytes.extend_from_slice(&stored[field.place.start..]);
-        bytes
+        if depth == 0 {
+            return Some(bytes.len() - rest.len());
+        }
     }
 }
 
 fn json_fields(text: &[u8]) -> Vec<Field<'_>> {
-    let (mut fields, mut open, mut path, mut at) = (Vec::new(), Vec::<u64>::new(), 0, 0);
-    while let Some(byte) = text.get(at) {
+    let (mut fields, mut open, mut path, mut at) = (Vec::new(), Vec::<Open>::new(), 0, 0_usize);
+    while let Some(&byte) = text.get(at) {
         let start = at;
         at += 1;
-        match byte {
-            b'{' | b'[' => open.push(path),
-            b'}' | b']' => path = open.pop().unwrap_or_default(),
-            b'"' => {
-                let mut strings = serde_json::Deserializer::from_slice(&text[start..]).into_iter::<IgnoredAny>();
-                let Some(Ok(_)) = strings.next() else { break };
-                at = start + strings.byte_offset();
-                if text[at..].trim_ascii_start().starts_with(b":") {
+        match (byte, open.last_mut()) {
+            (b'{' | b'[', _) => {
+                let opened = Open { path, is_list: byte == b'[', is_map: byte == b'{', items: 0 };
+                path = opened.path_of_item();
+                open.push(opened);
+            }
+            (b'}' | b']', _) => _ = open.pop(),
+            (b',', Some(around)) => {
+                around.items += 1;
+                path = around.path_of_item();
+            }
+            (b'"', Some(around)) => {
+                let Some(len) = json_len(&text[start..]) else { break };
+                at = start + len;
+                if around.is_map && text[at..].trim_ascii_start().starts_with(b":") {
                     // Other programs escape other characters.
                     let name = serde_json::from_slice::<String>(&text[start..at]).unwrap_or_default();
-                    path = xxh3_64_with_seed(name.as_bytes(), open.last().copied().unwrap_or_default());
-                    fields.push(Field { path, name: name.into(), place: start..at });
+                    let field = Field { owner: around.path, name: name.into(), place: start..at };
+                    path = field.path();
+                    fields.push(field);
                 }
             }
+            (b'"', None) => break,
             _ => {}
         }
     }
@@ -112,13 +170,7 @@ fn json_fields(text: &[u8]) -> Vec<Field<'_>> {
 }
 
 fn tagged_fields(bytes: &[u8]) -> Vec<Field<'_>> {
-    /// A token without its `End`.
-    struct Open {
-        path: u64,
-        is_map: bool,
-        items: usize,
-    }
-    let (mut fields, mut open, mut path, mut at) = (Vec::new(), Vec::<Open>::new(), 0, 0);
+    let (mut fields, mut open, mut path, mut at) = (Vec::new(), Vec::<Open>::new(), 0, 0_usize);
     while let Ok((token, rest)) = first_token(&bytes[at..]) {
         let place = at..bytes.len() - rest.len();
         at = place.end;
@@ -128,16 +180,20 @@ fn tagged_fields(bytes: &[u8]) -> Vec<Field<'_>> {
         }
         if let Some(around) = open.last_mut() {
             let is_key = around.is_map && around.items.is_multiple_of(2);
-            around.items += 1;
             if is_key && let Token::Text(name) = token {
-                path = xxh3_64_with_seed(name.as_bytes(), around.path);
-                fields.push(Field { path, name: name.into(), place });
+                let field = Field { owner: around.path, name: name.into(), place };
+                path = field.path();
+                fields.push(field);
             } else if is_key {
-                path = around.path;
+                path = xxh3_64_with_seed(&bytes[place], around.path);
+            } else if around.is_list {
+                path = around.path_of_item();
             }
+            around.items += 1;
         }
         if matches!(token, Token::Some | Token::List | Token::Map) {
-            open.push(Open { path, is_map: matches!(token, Token::Map), items: 0 });
+            let (is_list, is_map) = (matches!(token, Token::List), matches!(token, Token::Map));
+            open.push(Open { path, is_list, is_map, items: 0 });
         }
     }
     fields

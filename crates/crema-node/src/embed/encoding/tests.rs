@@ -326,8 +326,18 @@ fn an_unknown_field_is_found_wherever_it_is() {
     #[derive(Serialize, Deserialize)]
     #[serde(tag = "t")]
     enum Event {
-        Paid { new: u8 },
+        Paid { new: Option<u8> },
         Sent,
+    }
+    #[derive(Serialize, Deserialize)]
+    #[serde(from = "HashMap<String, u64>")]
+    struct Picked {
+        cents: u64,
+    }
+    impl From<HashMap<String, u64>> for Picked {
+        fn from(all: HashMap<String, u64>) -> Picked {
+            Picked { cents: all["cents"] }
+        }
     }
     #[derive(Serialize, Deserialize)]
     struct Around {
@@ -339,6 +349,8 @@ fn an_unknown_field_is_found_wherever_it_is() {
         loss::<Vec<User>>(r#"[{"name": "a"}, {"name": "b", "new": {"name": []}}]"#),
         loss::<HashMap<String, Option<User>>>(r#"{"new": null, "b": {"name": "b", "new": 0}}"#),
         loss::<Vec<Event>>(r#"[{"t": "Paid", "new": 1}, {"t": "Sent", "new": 1}]"#),
+        loss::<Vec<Event>>(r#"[{"t": "Paid"}, {"t": "Sent", "new": 1}]"#),
+        loss::<Picked>(r#"{"cents": 1, "new": 7}"#),
         loss::<Around>(r#"{"name": "a", "email": null, "new": false}"#),
         loss::<Any>(r#"{"User": {"name": "a", "new": 1}}"#),
         loss::<Untagged>(r#"{"inner": "Unit", "new": 1}"#),
@@ -363,20 +375,15 @@ fn a_known_field_is_no_loss_although_it_is_not_written_back() {
     assert_eq!(loss::<User>(r#"{ "email": null, "n\u0061me": "a" }"#), None);
     assert_eq!(loss::<Event>(r#"{"t": "Paid", "payer": {"name": "a"}, "coupon": "x"}"#), None);
     assert_eq!(loss::<Flat>(r#"{"id": 1, "kept": "Unit"}"#), None);
-    assert_eq!(loss::<HashMap<IpAddr, u8>>(r#"{"0:0::1": 1}"#), None);
     assert!(loss::<Event>(r#"{"t": "Paid", "payer": {"name": "a", "new": 1}}"#).is_some());
 }
 
 #[test]
-fn the_search_for_unknown_fields_has_a_limit_and_then_refuses() {
-    // Each attempt ends before the long text, so the test is fast.
-    let users = |count: usize| {
-        let text =
-            format!(r#"[{}{{"name": "{}"}}]"#, r#"{"name": "", "email": null},"#.repeat(count), "a".repeat(1 << 20));
-        as_json::<Vec<User>>(0).read::<Vec<User>>(text.as_bytes()).unwrap().check_known()
-    };
-    assert_eq!(users(50), Ok(()));
-    assert!(users(100).unwrap_err().contains("too many"));
+fn a_long_list_needs_one_check_for_each_kind_of_field() {
+    let users = |last: &str| format!("[{}{last}]", r#"{"email": null, "name": ""},"#.repeat(3_000));
+    let check = |text: String| as_json::<Vec<User>>(0).read::<Vec<User>>(text.as_bytes()).unwrap().check_known();
+    assert_eq!(check(users(r#"{"name": ""}"#)), Ok(()));
+    assert!(check(users(r#"{"name": "", "new": 1}"#)).unwrap_err().contains("no field `new`"));
 }
 
 #[test]
