@@ -36,8 +36,8 @@ pub enum CacheError {
     /// Not executed, because the operation depends on a stored value that its Rust type cannot read, or has read only in
     /// part. The value is unchanged. See [`crate::Typed`].
     #[error(
-        "not executed: the value of {} does not fit its type ({reason}): use the type that has written it, name that \
-         type in evolving_from, or replace the value with put",
+        "not executed: the value of {} does not fit its type ({reason}): use the type and version that have written it, \
+         or replace it with put. After a change of the type, see Typed::evolving_from",
         .key.escape_ascii()
     )]
     #[non_exhaustive]

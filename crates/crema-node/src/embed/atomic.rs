@@ -115,7 +115,7 @@ impl Atomic {
         let (key, values) = (values.key(id), values.clone());
         let own_key = key.clone();
         let test = move |bytes: Option<&[u8]>, partial: &PartialReads| {
-            values.read(&own_key, bytes, Some(partial)).map(|value| value == expected)
+            values.read_or_fail(&own_key, bytes, Some(partial)).map(|value| value == expected)
         };
         self.require(key.as_bytes(), Condition::Fits(Test(Arc::new(test))))
     }

@@ -120,8 +120,8 @@ impl<T: Serialize + DeserializeOwned> Typed<T> {
     /// variant or a wider integer. Use it for values that cannot be loaded again. They are larger, because they contain
     /// the names of their fields.
     ///
-    /// With it, a value that `T` cannot read is no miss: `get` fails with [`CacheError::UnreadableValue`], too. Only
-    /// [`Typed::get_or_load`] replaces it. Together with [`Typed::json`], the values stay JSON.
+    /// With it, a value that `T` cannot read is no miss: `get` and `get_or_load` fail with
+    /// [`CacheError::UnreadableValue`], too. Together with [`Typed::json`], the values stay JSON.
     ///
     /// | A newer program has stored | An older program |
     /// |---|---|
@@ -129,7 +129,8 @@ impl<T: Serialize + DeserializeOwned> Typed<T> {
     /// | an unknown variant, or an integer that is too large | gets the error from reads, and from writes that depend on them |
     ///
     /// - Give a new field `skip_serializing_if`. Then older programs can change the values that do not use it.
-    /// - To remove a field, keep it with its type and `#[serde(default, skip_serializing)]`.
+    /// - To remove a field, keep it with its type and `#[serde(default, skip_serializing)]`. This and `alias` do not work
+    ///   for a field that contains a map, because its keys count as unknown fields.
     /// - An older program writes back what its type has made of a known field. So `#[serde(other)]` loses the name of a new
     ///   variant, and `f32` loses the digits of an `f64`.
     /// - Values from before this call stay readable until `T` changes. Then use [`Typed::evolving_from`].
@@ -144,7 +145,7 @@ impl<T: Serialize + DeserializeOwned> Typed<T> {
     /// Like [`Typed::evolving`], but also reads the values that the type `Old` has stored without it.
     ///
     /// Such values do not contain the names of their fields. So keep a copy of the type as it was then, under any name.
-    /// serde converts it to `T`, and the next write stores the new form. A second call replaces `Old`.
+    /// serde converts it to `T`, and the next write stores the new form. The version must be the same. A second call replaces `Old`.
     ///
     /// ```
     /// # use crema_node::{CacheConfig, DistributedCache};
@@ -193,7 +194,7 @@ impl<T: Serialize + DeserializeOwned> Typed<T> {
     pub async fn get(&self, id: impl Display) -> Result<Option<T>> {
         let key = self.key(id);
         let bytes = self.cache.get_with(&key, self.level).await?;
-        self.found(&key, bytes.as_deref())
+        self.read_for_get(&key, bytes.as_deref())
     }
 
     /// Returns many values in the order of their ids, like [`DistributedCache::get_many`]. These reads are always
@@ -201,7 +202,7 @@ impl<T: Serialize + DeserializeOwned> Typed<T> {
     pub async fn get_many<I: Display>(&self, ids: impl IntoIterator<Item = I>) -> Vec<Result<Option<T>>> {
         let keys = Vec::from_iter(ids.into_iter().map(|id| self.key(id)));
         let values = self.cache.get_many(keys.clone()).await;
-        keys.iter().zip(values).map(|(key, bytes)| self.found(key, bytes?.as_deref())).collect()
+        keys.iter().zip(values).map(|(key, bytes)| self.read_for_get(key, bytes?.as_deref())).collect()
     }
 
     /// Stores a value without an expiry.
@@ -247,8 +248,8 @@ impl<T: Serialize + DeserializeOwned> Typed<T> {
         loop {
             let old = self.cache.get(&key).await?;
             let (old, partial) = (old.as_deref(), PartialReads::default());
-            let (bytes, ttl, value) = match change(self.read(&key, old, Some(&partial))?) {
-                Update::Keep => return self.read(&key, old, None),
+            let (bytes, ttl, value) = match change(self.read_or_fail(&key, old, Some(&partial))?) {
+                Update::Keep => return self.read_or_fail(&key, old, None),
                 Update::Delete => (None, None, None),
                 Update::Put(value) => (Some(self.encode(&value)?), None, Some(value)),
                 Update::PutWithTtl(value, ttl) => (Some(self.encode(&value)?), Some(ttl), Some(value)),
@@ -279,7 +280,7 @@ impl<T: Serialize + DeserializeOwned> Typed<T> {
             // Equal values can have different bytes.
             let old = self.cache.get(&key).await?;
             let partial = PartialReads::default();
-            if self.read(&key, old.as_deref(), Some(&partial))?.as_ref() != expected {
+            if self.read_or_fail(&key, old.as_deref(), Some(&partial))?.as_ref() != expected {
                 return Ok(false);
             }
             partial.allow(key.as_bytes(), None)?;
@@ -311,11 +312,13 @@ impl<T: Serialize + DeserializeOwned> Typed<T> {
             let value = loader().await.map_err(Failure::Loader)?;
             self.encode(&value).map_err(Failure::Type)
         };
-        let (key, accepts) = (self.key(id), |value: &[u8]| self.encoding.decode::<T>(value).is_some());
+        let key = self.key(id);
+        // No load replaces an evolving value.
+        let accepts = |value: &[u8]| self.encoding.is_evolving || self.encoding.decode::<T>(value).is_some();
         let unreadable =
             || CacheError::Invalid(format!("a value of {:?} does not return from its own bytes", self.name));
         Err(match self.cache.entry(&key).load_unless(ttl, &accepts, load).await {
-            Ok(value) => return self.found(&key, Some(&value[..]))?.ok_or_else(|| unreadable().into()),
+            Ok(value) => return self.read_for_get(&key, Some(&value[..]))?.ok_or_else(|| unreadable().into()),
             Err(LoadError::Loader(Failure::Loader(error))) => LoadError::Loader(error),
             Err(LoadError::Loader(Failure::Type(error)) | LoadError::Cache(error)) => LoadError::Cache(error),
             Err(LoadError::OtherLoader(error)) => LoadError::OtherLoader(error),
@@ -332,15 +335,20 @@ impl<T: Serialize + DeserializeOwned> Typed<T> {
     }
 
     /// The result of a read that the program has asked for. In a transaction, writes depend on it.
-    fn found(&self, key: &str, bytes: Option<&[u8]>) -> Result<Option<T>> {
+    fn read_for_get(&self, key: &str, bytes: Option<&[u8]>) -> Result<Option<T>> {
         match self.cache.backend().partial_reads() {
             None if !self.encoding.is_evolving => Ok(bytes.and_then(|bytes| self.encoding.decode(bytes))),
-            partial => self.read(key, bytes, partial),
+            partial => self.read_or_fail(key, bytes, partial),
         }
     }
 
     /// `None` only for an absent key. Adds the key to `partial` if its value has a field that `T` does not know.
-    pub(super) fn read(&self, key: &str, bytes: Option<&[u8]>, partial: Option<&PartialReads>) -> Result<Option<T>> {
+    pub(super) fn read_or_fail(
+        &self,
+        key: &str,
+        bytes: Option<&[u8]>,
+        partial: Option<&PartialReads>,
+    ) -> Result<Option<T>> {
         let Some(bytes) = bytes else { return Ok(None) };
         let read = self.encoding.read::<T>(bytes).map_err(|reason| unreadable_value(key.as_bytes(), reason))?;
         if let Some(partial) = partial

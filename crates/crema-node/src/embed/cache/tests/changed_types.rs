@@ -180,6 +180,8 @@ async fn an_older_program_refuses_what_it_cannot_keep(cache: DistributedCache, n
     expect_refusals(&cache, &old, None, "expected u32").await;
     assert!(matches!(old.get(1).await, Err(CacheError::UnreadableValue { .. })));
     assert!(matches!(old.get_many([1, 2]).await[..], [Err(CacheError::UnreadableValue { .. }), Ok(None)]));
+    let loaded = old.get_or_load(1, PATIENCE, || async { Ok::<_, String>(Wallet::default()) }).await;
+    assert!(matches!(loaded, Err(crate::LoadError::Cache(CacheError::UnreadableValue { .. }))), "{loaded:?}");
     assert_eq!(plain.get(1).await, Ok(None));
 }
 
