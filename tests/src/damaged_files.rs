@@ -8,7 +8,7 @@ use crema_core::{
 use crema_node::disk::{Batch, CheckpointId, CheckpointWriter, DataDir, LogEngine, LogOptions, LogWrite, Mode};
 use crema_node::driver::storage::Opened;
 use crema_shard::group::Machine;
-use crema_shard::group::durable::{GroupRecord, Recovered, Start};
+use crema_shard::group::durable::{GroupRecord, Start, StoredData};
 use crema_shard::group::transfer::Point;
 use crema_shard::members::{Member, Members};
 use raft::eraftpb::{Entry, HardState};
@@ -83,27 +83,30 @@ fn flip(file: &Path, at: impl Fn(&[u8]) -> usize) {
     std::fs::write(file, bytes).unwrap();
 }
 
+/// Whether a replica has its state, whether it is not retired, and its number of entries.
+type Standing = (bool, bool, usize);
+
 /// As a node does: its incarnation, and its replicas by id.
-fn open(dir: &Path) -> (u128, Vec<Recovered>) {
+fn open(dir: &Path) -> (u128, Vec<Standing>) {
     let mut opened = Opened::open(dir, NodeId(1), "c", 16 << 20, || Ok(99)).unwrap();
-    let mut replicas = std::mem::take(&mut opened.recovered);
-    replicas.sort_by_key(|r| r.record.id);
-    (opened.identity().incarnation, replicas)
+    let mut data = opened.take_stored().unwrap();
+    let replicas = data.replicas().unwrap();
+    let batches = Vec::from_iter(std::iter::from_fn(|| data.next_entries().unwrap()));
+    let standing = replicas.iter().map(|replica| {
+        let has_state = !matches!(data.state(&replica.record).unwrap(), Machine::Missing(_));
+        let own = batches.iter().filter(|(id, _)| *id == replica.record.id);
+        (has_state, replica.retired.is_none(), own.map(|(_, entries)| entries.len()).sum())
+    });
+    (opened.identity().incarnation, standing.collect())
 }
 
-/// Per replica: whether it has its state, whether it is not retired, and its number of entries.
-fn standing(replicas: &[Recovered]) -> Vec<(bool, bool, usize)> {
-    let has_state = |r: &Recovered| !matches!(r.machine, Machine::Missing(_));
-    replicas.iter().map(|r| (has_state(r), !r.retired, r.entries.len())).collect()
-}
-
-const WHOLE: (bool, bool, usize) = (true, true, 3);
+const WHOLE: Standing = (true, true, 3);
 
 #[test]
 fn damage_to_one_replica_leaves_the_others_and_the_incarnation() {
     let dir = written();
     let (incarnation, replicas) = open(dir.path());
-    assert_eq!(standing(&replicas), [WHOLE; 3]);
+    assert_eq!(replicas, [WHOLE; 3]);
     let checkpoint = CheckpointId { replica: 1, index: STATE }.path(&dir.path().join("checkpoints"));
     flip(&checkpoint, |bytes| bytes.len() / 2);
     let second = |bytes: &[u8]| bytes.windows(64).position(|w| w == [2; 64]).unwrap() + ENTRY_BYTES + 200;
@@ -111,10 +114,10 @@ fn damage_to_one_replica_leaves_the_others_and_the_incarnation() {
     for _ in 0..3 {
         let (now, replicas) = open(dir.path());
         assert_eq!(now, incarnation);
-        assert_eq!(standing(&replicas), [(false, true, 3), (true, false, 0), WHOLE]);
+        assert_eq!(replicas, [(false, true, 3), (true, false, 0), WHOLE]);
     }
     std::fs::remove_file(checkpoint).unwrap();
-    assert_eq!(standing(&open(dir.path()).1)[0], (false, true, 3), "a missing checkpoint counts as damaged");
+    assert_eq!(open(dir.path()).1[0], (false, true, 3), "a missing checkpoint counts as damaged");
 }
 
 #[test]
@@ -131,7 +134,7 @@ fn a_flipped_bit_between_the_entries_costs_nothing() {
     for at in (0..69).step_by(20).chain((from..to).step_by(9)) {
         flip(&file, |_| at);
         let (now, replicas) = open(dir.path());
-        assert!(now == incarnation && standing(&replicas) == [WHOLE; 3], "byte {at}: {:?}", standing(&replicas));
+        assert!(now == incarnation && replicas == [WHOLE; 3], "byte {at}: {replicas:?}");
         std::fs::write(&file, &whole).unwrap();
     }
 }
@@ -150,7 +153,7 @@ fn a_lost_end_of_the_log_ends_the_incarnation_and_keeps_the_data() {
     std::fs::write(&file, &bytes[..end - 100]).unwrap();
     let (now, replicas) = open(dir.path());
     assert_ne!(now, incarnation);
-    assert_eq!(standing(&replicas), [(true, false, 3); 3]);
+    assert_eq!(replicas, [(true, false, 3); 3]);
     let (later, replicas) = open(dir.path());
-    assert_eq!((later, standing(&replicas)), (now, vec![(true, false, 3); 3]), "the new incarnation stays");
+    assert_eq!((later, replicas), (now, vec![(true, false, 3); 3]), "the new incarnation stays");
 }

@@ -1,7 +1,7 @@
 //! A recording of everything that goes into a [`Host`], so that another process can repeat the run exactly.
 //!
 //! ```text
-//!   (StateChunk* Replica)* Start   (ConnectionOpened | Input | Poll Effects)*
+//!   Replicas (StateChunk* State | Entries)* Start   (ConnectionOpened | Input | Poll Effects)*
 //! ```
 //!
 //! The memory that clients hold, and the keys that they read, are shared with other threads and are not recorded. They
@@ -11,15 +11,15 @@
 use crate::client_memory::ClientMemory;
 use crate::config::HostConfig;
 use crate::effect::{BackupEvent, ClientResult, Effects, LogWrite};
-use crate::group::durable::{GroupRecord, Recovered};
+use crate::group::durable::{DataInMemory, GroupRecord, Recovered, StoredData};
 use crate::group::{Machine, restore_machine};
 use crate::host::Host;
 use crate::input::{ConnId, Input};
 use crate::message::{entry_of, payload};
 use bytes::Bytes;
 use crema_core::log::snapshot::SnapshotStep;
-use crema_core::{CodecError, LogIndex, Now, Reply, Term};
-use raft::eraftpb::HardState;
+use crema_core::{CodecError, LogIndex, Now, ReplicaId, Reply, StateMachine, Term};
+use raft::eraftpb::Entry;
 use serde::{Deserialize, Serialize};
 use std::borrow::Cow;
 use std::fmt::Write;
@@ -30,11 +30,15 @@ const CHUNK_BYTES: usize = 256 * 1024;
 /// One step of a recorded run.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum Event<'a> {
-    /// A part of the state of the next [`Event::Replica`].
+    /// The replicas that were on disk.
+    Replicas(Vec<Recovered>),
+    /// A part of the next [`Event::State`].
     StateChunk(Bytes),
-    /// A replica that was on disk.
-    Replica(SavedReplica),
-    /// The host starts, with these replicas.
+    /// The state of this replica was read from disk. Without chunks, it is missing.
+    State(GroupRecord),
+    /// Entries of this replica were read from disk: kind, term, index and payload.
+    Entries(ReplicaId, Vec<(u8, Term, LogIndex, Bytes)>),
+    /// The host has started with this data.
     Start(Box<HostConfig>, Now),
     /// [`Host::connection_opened`].
     ConnectionOpened(ConnId),
@@ -58,58 +62,59 @@ impl Event<'_> {
     }
 }
 
-/// A [`Recovered`] replica as plain data, without its state.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct SavedReplica {
-    record: GroupRecord,
-    /// Term, vote and commit index.
-    hard: (u64, u64, u64),
-    /// Kind, term, index and payload.
-    entries: Vec<(u8, Term, LogIndex, Bytes)>,
-    has_state: bool,
-    retired: bool,
-    damage: Option<String>,
+/// Records what a restart reads. The restart gets the data from the recorded events, so a replay gets the same.
+struct RecordingDisk<'a, W> {
+    disk: &'a mut dyn StoredData,
+    write: W,
+    player: Player,
 }
 
-impl SavedReplica {
-    fn save(replica: Recovered, mut write: impl FnMut(Event<'static>) -> Result<(), String>) -> Result<(), String> {
-        let Recovered { record, machine, hard, entries, retired, damage } = replica;
-        let has_state = !matches!(machine, Machine::Missing(_));
-        match machine {
-            Machine::Lent(_) | Machine::Missing(_) => {}
-            Machine::Meta(m) => write(Event::StateChunk(m.state().encode().into()))?,
-            Machine::Data(mut m) => {
-                m.begin_snapshot().into_iter().try_for_each(|head| write(Event::StateChunk(head)))?;
-                loop {
-                    match m.snapshot_step(CHUNK_BYTES) {
-                        SnapshotStep::Chunk(chunk) => write(Event::StateChunk(chunk))?,
-                        SnapshotStep::Sweeping => {}
-                        SnapshotStep::Done(chunk) => {
-                            write(Event::StateChunk(chunk))?;
-                            break;
-                        }
-                        SnapshotStep::Idle => break,
-                    }
-                }
-            }
-        }
-        let entries = entries.iter().map(|e| (e.entry_type as u8, Term(e.term), LogIndex(e.index), payload(e).clone()));
-        let (entries, hard) = (entries.collect(), (hard.term, hard.vote, hard.commit));
-        write(Event::Replica(SavedReplica { record, hard, entries, has_state, retired, damage }))
+impl<W: FnMut(&Event<'_>) -> Result<(), String>> RecordingDisk<'_, W> {
+    fn record(&mut self, event: Event<'static>) -> Result<(), String> {
+        (self.write)(&event)?;
+        self.player.play(event).map(drop)
     }
 
-    fn restore(self, state: Vec<Bytes>) -> Result<Recovered, String> {
-        let SavedReplica { record, hard: (term, vote, commit), entries, has_state, retired, damage } = self;
-        let point = record.begins_at();
-        let machine = if has_state {
-            restore_machine(record.shard, &point, state.into_iter().map(Ok))?
-        } else {
-            Machine::Missing(LogIndex(point.index))
-        };
-        let entries = entries.into_iter().map(|(kind, term, index, payload)| entry_of(kind, term.0, index.0, payload));
-        let entries = entries.collect::<Result<_, CodecError>>().map_err(|e| e.to_string())?;
-        let hard = HardState { term, vote, commit, ..HardState::default() };
-        Ok(Recovered { record, machine, hard, entries, retired, damage })
+    fn record_chunks(&mut self, mut machine: Box<StateMachine>) -> Result<(), String> {
+        machine.begin_snapshot().into_iter().try_for_each(|head| self.record(Event::StateChunk(head)))?;
+        loop {
+            match machine.snapshot_step(CHUNK_BYTES) {
+                SnapshotStep::Chunk(chunk) => self.record(Event::StateChunk(chunk))?,
+                SnapshotStep::Sweeping => {}
+                SnapshotStep::Done(chunk) => return self.record(Event::StateChunk(chunk)),
+                SnapshotStep::Idle => return Ok(()),
+            }
+        }
+    }
+}
+
+impl<W: FnMut(&Event<'_>) -> Result<(), String>> StoredData for RecordingDisk<'_, W> {
+    fn replicas(&mut self) -> Result<Vec<Recovered>, String> {
+        let replicas = self.disk.replicas()?;
+        self.record(Event::Replicas(replicas))?;
+        self.player.stored.replicas()
+    }
+
+    fn state(&mut self, record: &GroupRecord) -> Result<Machine, String> {
+        match self.disk.state(record)? {
+            Machine::Lent(_) | Machine::Missing(_) => {}
+            Machine::Meta(table) => self.record(Event::StateChunk(table.state().encode().into()))?,
+            Machine::Data(machine) => self.record_chunks(machine)?,
+        }
+        self.record(Event::State(record.clone()))?;
+        self.player.stored.state(record)
+    }
+
+    fn next_entries(&mut self) -> Result<Option<(ReplicaId, Vec<Entry>)>, String> {
+        if let Some((replica, entries)) = self.disk.next_entries()? {
+            let plain = |e: &Entry| (e.entry_type as u8, Term(e.term), LogIndex(e.index), payload(e).clone());
+            self.record(Event::Entries(replica, entries.iter().map(plain).collect()))?;
+        }
+        self.player.stored.next_entries()
+    }
+
+    fn before_read(&mut self, states: &mut dyn Iterator<Item = &StateMachine>) {
+        self.disk.before_read(states);
     }
 }
 
@@ -117,7 +122,7 @@ impl SavedReplica {
 #[derive(Default)]
 pub struct Player {
     state: Vec<Bytes>,
-    recovered: Vec<Recovered>,
+    stored: DataInMemory,
     host: Option<Host>,
     /// The effects of the last poll.
     pub effects: Effects,
@@ -131,10 +136,23 @@ impl Player {
     pub fn play(&mut self, event: Event<'_>) -> Result<bool, String> {
         let host = self.host.as_mut().ok_or("the recording does not begin with the start of a node");
         match event {
+            Event::Replicas(replicas) => self.stored.replicas = replicas,
             Event::StateChunk(chunk) => self.state.push(chunk),
-            Event::Replica(saved) => self.recovered.push(saved.restore(std::mem::take(&mut self.state))?),
+            Event::State(record) => {
+                let machine = match std::mem::take(&mut self.state) {
+                    chunks if chunks.is_empty() => record.missing_state(),
+                    chunks => restore_machine(record.shard, &record.begins_at(), chunks.into_iter().map(Ok))?,
+                };
+                self.stored.states.insert(record.id, machine);
+            }
+            Event::Entries(replica, plain) => {
+                let entries =
+                    plain.into_iter().map(|(kind, term, index, bytes)| entry_of(kind, term.0, index.0, bytes));
+                let entries = entries.collect::<Result<_, CodecError>>().map_err(|e| e.to_string())?;
+                self.stored.entries.push_back((replica, entries));
+            }
             Event::Start(config, now) => {
-                self.host = Some(Host::recovered(*config, std::mem::take(&mut self.recovered), now)?);
+                self.host = Some(Host::recovered(*config, &mut self.stored, now)?);
             }
             Event::ConnectionOpened(conn) => host?.connection_opened(conn, ClientMemory::new(u64::MAX).open()),
             Event::Input(now, input) => host?.handle(now, input.into_owned()),
@@ -154,19 +172,14 @@ impl Player {
 /// A sentence that says why the data cannot be used, or the error of `write`.
 pub fn start(
     config: HostConfig,
-    recovered: Vec<Recovered>,
+    disk: &mut dyn StoredData,
     now: Now,
-    mut write: impl FnMut(&Event<'_>) -> Result<(), String>,
+    write: impl FnMut(&Event<'_>) -> Result<(), String>,
 ) -> Result<Host, String> {
-    // The host starts from the recorded events, so a replay cannot start from anything else.
-    let mut player = Player::default();
-    let mut both = |event: Event<'static>| {
-        write(&event)?;
-        player.play(event).map(drop)
-    };
-    recovered.into_iter().try_for_each(|replica| SavedReplica::save(replica, &mut both))?;
-    both(Event::Start(Box::new(config), now))?;
-    player.host.ok_or_else(|| "the host did not start".to_owned())
+    let mut disk = RecordingDisk { disk, write, player: Player::default() };
+    let host = Host::recovered(config.clone(), &mut disk, now);
+    (disk.write)(&Event::Start(Box::new(config), now))?;
+    host
 }
 
 /// A digest of what can be compared between two processes.

@@ -46,6 +46,52 @@ fn set(prefix: &str, bytes: usize) -> String {
     format!("SET {prefix}# {}", "v".repeat(bytes))
 }
 
+/// The most bytes that were resident since the start of the process.
+fn peak_resident(pid: u32) -> u64 {
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
+    let kilobytes = status.lines().find_map(|line| line.strip_prefix("VmHWM:")?.strip_suffix("kB")).unwrap();
+    kilobytes.trim().parse::<u64>().unwrap() * 1024
+}
+
+/// Kills the only node, and returns a client after its restart.
+fn restart_within(cluster: &mut Cluster, max_memory: u64) -> Client {
+    cluster.kill(1).unwrap();
+    cluster.restart(1).unwrap();
+    cluster.wait_ready(PATIENCE).unwrap();
+    let peak = peak_resident(cluster.process(1).pid());
+    eprintln!("{} MB were resident", peak / MB);
+    assert!(peak <= max_memory * 105 / 100 + 32 * MB);
+    client(cluster, 1)
+}
+
+#[test]
+fn a_restart_uses_the_memory_of_small_values_again_for_large_ones() {
+    let _turn = turn_alone().unwrap();
+    let mut cluster = Cluster::ready_keeping(Keeps::Disk, 1, 1, &["--max-memory=256mb", NO_DEADLINE]).unwrap();
+    let mut client = Client::connect(cluster.addr(1, Use::Redis), PATIENCE).unwrap();
+    // The log stays below the size for a checkpoint only if most of each value is not in it.
+    let (keys, _) = for_each(&mut client, 0..1_000_000, &["SETRANGE small# 3000 v"]).unwrap_err();
+    for_each(&mut client, (0..keys).filter(|n| n % 10 != 0), &["DEL small#"]).unwrap();
+    eventually("room for the large values", PATIENCE, || {
+        for_each(&mut client, 0..12_000, &["SETRANGE large# 11000 v"]).map_err(|(_, error)| Failure::new(error))
+    })
+    .unwrap();
+    let count = client.call("DBSIZE").unwrap();
+    expect(&mut restart_within(&mut cluster, 256 * MB), "DBSIZE", count);
+}
+
+#[test]
+fn a_full_node_restarts_within_its_memory_although_its_log_is_larger() {
+    let _turn = turn_alone().unwrap();
+    let flags = ["--max-memory=128mb", "--eviction=allkeys-lru", NO_DEADLINE];
+    let mut cluster = Cluster::ready_keeping(Keeps::Disk, 1, 4, &flags).unwrap();
+    Flood { form: Form::Set, clients: 4, values: 16, bytes: 20_000 }.run(&cluster, "key", 220 << 20).unwrap();
+    expect(&mut client(&cluster, 1), "SET last value", Value::ok());
+    let mut client = restart_within(&mut cluster, 128 * MB);
+    expect(&mut client, "GET last", Value::bulk("value"));
+    assert!(matches!(client.call("DBSIZE").unwrap(), Value::Int(2_000..)));
+}
+
 #[test]
 fn the_memory_of_small_values_is_used_again_for_large_ones_and_an_alert_comes_before_oom() {
     let _turn = turn_alone().unwrap();

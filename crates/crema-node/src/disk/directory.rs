@@ -461,7 +461,7 @@ mod tests {
         drop(dir);
         let (dir, identity) = DataDir::open(path.path(), 1, "c", Mode::Durable).unwrap();
         assert_eq!((identity.incarnation, identity.boot), (9, 2));
-        assert!(LogEngine::open(&log, LogOptions::default()).unwrap().1.is_empty());
+        assert!(LogEngine::open(&log, LogOptions::default()).unwrap().1.replicas.is_empty());
         assert!(path.path().join("lost-1").join("log").join("synced").exists());
         drop(dir);
         let (dir, identity) = DataDir::open(path.path(), 1, "c", Mode::Durable).unwrap();

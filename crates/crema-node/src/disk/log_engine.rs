@@ -3,7 +3,6 @@
 //! ```text
 //!   write:    batches -> buffer -> the newest segment -> sync -> marker -> durable
 //!   trim:     oldest segment: copy what is still needed to the newest one, then delete it
-//!   recover:  segments, newest first -> the state of each replica -> the entries that it must have
 //! ```
 //!
 //! Invariants:
@@ -12,26 +11,26 @@
 //! - The newest segment starts with the state of each replica. Older ones are only needed for their entries.
 //! - A segment is deleted only when all copies of its needed entries are durable.
 //!
-//! `docs/design/storage.md` describes the rules of recovery, and `segment.rs` the format.
+//! `recovery.rs` finds what the segments have, and `segment.rs` describes their format.
 
+use super::log_error::LogError;
+use super::log_reader::LogReader;
 use super::marker::{self, Marker};
-use super::segment::{self, Found, Head, State, fingerprint};
+use super::recovery::{FoundReplica, OlderWrites, Recovery};
+use super::segment::{self, Head, RESERVED, State, entry_bytes, fingerprint, path};
 use super::{create_dir, create_file, open, sync_dir};
 use bytes::Bytes;
 use raft::eraftpb::{Entry, HardState};
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::fs::File;
 use std::io::{self, Write};
-use std::ops::Range;
+use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 
 /// Maximum bytes of `meta`.
 pub const MAX_META_BYTES: usize = 9 * 1024 * 1024;
-/// Each segment starts with a write of this id, so that it is never empty.
-const RESERVED: u64 = u64::MAX;
 /// A larger buffer is freed after its write.
 const MAX_SPARE_BUFFER_BYTES: usize = 1 << 20;
-const SUFFIX: &str = ".log";
 
 /// Changes of one replica, stored completely or not at all.
 #[derive(Clone, Debug, Default)]
@@ -57,7 +56,7 @@ pub struct LogWrite {
 impl LogWrite {
     /// Approximate size on disk and in a queue.
     pub fn approximate_bytes(&self) -> usize {
-        let entries: usize = self.entries.iter().map(|e| e.data.len() + e.context.len() + 32).sum();
+        let entries: usize = self.entries.iter().map(entry_bytes).sum();
         entries + self.meta.as_ref().map_or(0, Vec::len) + 128
     }
 }
@@ -71,7 +70,7 @@ pub struct Batch {
     pub writes: Vec<LogWrite>,
 }
 
-/// The recovered log of one replica.
+/// The recovered log of one replica. [`LogReader`] has its entries.
 #[derive(Clone, Debug, PartialEq)]
 pub struct RecoveredReplica {
     /// The replica's id.
@@ -80,19 +79,35 @@ pub struct RecoveredReplica {
     pub meta: Vec<u8>,
     /// The last hard state, or zeros.
     pub hard: HardState,
-    /// Index of the last compacted entry, or zero. `entries` starts after it.
+    /// Index of the last compacted entry, or zero.
     pub compacted_to: u64,
-    /// The remaining entries, without gaps.
-    pub entries: Vec<Entry>,
+    /// The indexes of the entries after it, without gaps, and their terms.
+    pub terms: Vec<(RangeInclusive<u64>, u64)>,
     /// Why the replica is retired: a vote or entries may be missing. Later openings return it too.
     pub retired: Option<String>,
 }
 
 impl RecoveredReplica {
-    /// Index of the last entry, or of the last compacted one.
-    pub fn last_index(&self) -> u64 {
-        self.compacted_to + self.entries.len() as u64
+    fn of(id: u64, found: &FoundReplica) -> RecoveredReplica {
+        let State { term, vote, commit, compacted, .. } = found.state;
+        RecoveredReplica {
+            id,
+            meta: found.meta.to_vec(),
+            hard: HardState { term, vote, commit, ..HardState::default() },
+            compacted_to: compacted,
+            terms: found.extents.iter().map(|extent| (extent.first..=extent.last, extent.term)).collect(),
+            retired: found.state.retired.clone(),
+        }
     }
+}
+
+/// The content of a log at its opening.
+#[derive(Debug)]
+pub struct RecoveredLog {
+    /// In the order of their ids.
+    pub replicas: Vec<RecoveredReplica>,
+    /// Their entries. Read them before the engine trims the log.
+    pub entries: LogReader,
 }
 
 /// Sizes of the log in bytes.
@@ -108,50 +123,6 @@ pub struct LogOptions {
 impl Default for LogOptions {
     fn default() -> Self {
         LogOptions { segment_bytes: 16 << 20, spare_bytes: 256 << 20 }
-    }
-}
-
-/// Why the log cannot be opened or written.
-#[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum LogError {
-    /// The log was deleted or lost.
-    #[error("the log in {dir} is missing: it was deleted or lost")]
-    Missing {
-        /// Its directory.
-        dir: PathBuf,
-    },
-    /// Durable writes are missing.
-    #[error("the end of the log is missing: {synced} writes were synced, but only {recovered} were found")]
-    LostTail {
-        /// The last synced sequence number, or a lower bound.
-        synced: u64,
-        /// The last sequence number found.
-        recovered: u64,
-    },
-    /// The log is unreadable or inconsistent.
-    #[error("the log is damaged: {0}")]
-    Corrupt(String),
-    /// The disk or the file system failed.
-    #[error("cannot access the log: {0}")]
-    Io(String),
-    /// An invalid write: a bug in this program.
-    #[error("invalid write to the log: {0}")]
-    BadWrite(String),
-    /// A write or sync failed and may be incomplete. Stop the node.
-    #[error("the log has stopped: {0}")]
-    Stopped(String),
-}
-
-impl LogError {
-    /// Whether votes or acknowledged entries may be missing. Then end the incarnation, and use [`LogEngine::salvage`]
-    /// or an empty log.
-    pub fn is_lost(&self) -> bool {
-        matches!(self, LogError::Missing { .. } | LogError::LostTail { .. } | LogError::Corrupt(_))
-    }
-
-    fn io(what: impl std::fmt::Display, e: &io::Error) -> Self {
-        LogError::Io(format!("{what}: {e}"))
     }
 }
 
@@ -187,6 +158,21 @@ struct Replica {
 }
 
 impl Replica {
+    fn of(found: &FoundReplica) -> Replica {
+        let mut replica = Replica {
+            state: found.state.clone(),
+            meta: found.meta.clone(),
+            last_write: found.last_write,
+            entries_at: found.entries_at,
+            places: Vec::new(),
+        };
+        for extent in &found.extents {
+            let (first, last_write) = (extent.first, *extent.writes.end());
+            replica.add_place(Place { first, segment: extent.segment, last_write, bytes: extent.bytes });
+        }
+        replica
+    }
+
     fn compact(&mut self, to: u64) {
         self.state.compacted = to.max(self.state.compacted);
         self.state.last = self.state.last.max(to);
@@ -265,14 +251,14 @@ impl LogEngine {
     ///
     /// # Errors
     /// See [`LogError::is_lost`]. Later openings refuse such a log too.
-    pub fn open(dir: &Path, options: LogOptions) -> Result<(LogEngine, Vec<RecoveredReplica>), LogError> {
+    pub fn open(dir: &Path, options: LogOptions) -> Result<(LogEngine, RecoveredLog), LogError> {
         Self::open_as(dir, options, None)
     }
 
     /// Opens a log that [`LogEngine::open`] refuses for the reason `why`, and retires every replica.
     ///
     /// End the incarnation first, because later openings accept this log.
-    pub fn salvage(dir: &Path, options: LogOptions, why: &str) -> Result<(LogEngine, Vec<RecoveredReplica>), LogError> {
+    pub fn salvage(dir: &Path, options: LogOptions, why: &str) -> Result<(LogEngine, RecoveredLog), LogError> {
         Self::open_as(dir, options, Some(why))
     }
 
@@ -280,7 +266,7 @@ impl LogEngine {
         dir: &Path,
         options: LogOptions,
         salvage_reason: Option<&str>,
-    ) -> Result<(LogEngine, Vec<RecoveredReplica>), LogError> {
+    ) -> Result<(LogEngine, RecoveredLog), LogError> {
         let io = |e: io::Error| LogError::io("the file `synced`", &e);
         let (marker, marked) = match Marker::open(dir).map_err(io)? {
             marker::Found::At(marker, number) => (marker, number),
@@ -295,17 +281,19 @@ impl LogEngine {
         if salvage_reason.is_none() {
             recovery.check()?;
         }
-        let (mut recovered, mut replicas, mut combined) = (Vec::new(), HashMap::new(), 0);
-        for (id, reader) in recovery.replicas {
-            let Some((found, replica)) = reader.finish(id, salvage_reason)? else { continue };
-            combined ^= fingerprint(id, replica.last_write);
-            replicas.insert(id, replica);
-            recovered.push(found);
+        let (mut recovered, mut replicas, mut extents, mut combined) = (Vec::new(), HashMap::new(), BTreeMap::new(), 0);
+        for (id, scan) in recovery.replicas {
+            let Some(found) = scan.finish(id, salvage_reason)? else { continue };
+            combined ^= fingerprint(id, found.last_write);
+            replicas.insert(id, Replica::of(&found));
+            recovered.push(RecoveredReplica::of(id, &found));
+            extents.insert(id, found.extents);
         }
+        let recovered = RecoveredLog { replicas: recovered, entries: LogReader::new(dir, recovery.blocks, extents) };
         let last_write = recovery.end.max(recovery.synced);
-        let mut segments = recovery.segments;
         // A segment without a durable write is created again.
-        segments.retain(|segment| segment.first_write <= last_write);
+        let durable = recovery.segments.into_iter().filter(|(first_write, _)| *first_write <= last_write);
+        let segments = durable.map(|(first_write, bytes)| Segment { first_write, bytes }).collect();
         let mut engine = LogEngine {
             dir: dir.into(),
             options,
@@ -508,6 +496,7 @@ impl LogEngine {
         let [Segment { first_write: oldest, .. }, next, ..] = *self.segments.make_contiguous() else { return Ok(()) };
         let path = path(&self.dir, oldest);
         let bytes = open::with_retry(|| std::fs::read(&path)).map_err(|e| LogError::io(path.display(), &e))?;
+        let bytes = Bytes::from(bytes);
         let mut entries: BTreeMap<(u64, u64), Entry> = BTreeMap::new();
         let mut older: HashMap<u64, OlderWrites> = HashMap::new();
         for write in segment::parse(&bytes, oldest..next.first_write).iter().rev() {
@@ -518,11 +507,11 @@ impl LogEngine {
                 OlderWrites::new(here.map(|p| p.last_write).max().unwrap_or(0))
             });
             let valid_before = older.visit(write);
-            write.for_each_entry(&bytes, |index, entry| {
-                if index < valid_before && replica.place_of(index).is_some_and(|p| p.segment == oldest) {
-                    entries.entry((id, index)).or_insert_with(entry);
+            for entry in write.entries_in(&bytes).take_while(|entry| entry.index < valid_before) {
+                if replica.place_of(entry.index).is_some_and(|p| p.segment == oldest) {
+                    entries.entry((id, entry.index)).or_insert(entry);
                 }
-            });
+            }
         }
         let newest_segment = self.newest_segment().first_write;
         for id in self.replica_ids() {
@@ -558,241 +547,7 @@ impl LogEngine {
     }
 }
 
-/// Decides which entries count while the writes of a replica are read from the newest to the oldest.
-#[derive(Debug, Default)]
-struct OlderWrites {
-    /// Newer writes have replaced all entries from this index on.
-    replaced_from: u64,
-    /// The next write that must be there, or 0.
-    expected: u64,
-}
-
-impl OlderWrites {
-    fn new(expected: u64) -> OlderWrites {
-        OlderWrites { replaced_from: u64::MAX, expected }
-    }
-
-    /// The entries of this write count up to the returned index, exclusive.
-    fn visit(&mut self, write: &Found) -> u64 {
-        if write.number < self.expected {
-            // The expected write may have replaced any older entry. It was not deleted, because segments are deleted in
-            // order.
-            self.replaced_from = 0;
-        }
-        self.expected = write.head.previous_entries_at;
-        let valid_before = self.replaced_from;
-        if write.head.replaces() {
-            self.replaced_from = valid_before.min(write.head.first);
-        }
-        valid_before
-    }
-}
-
-/// A replica, read from its newest write to its oldest.
-#[derive(Debug, Default)]
-struct Reader {
-    /// `None` if the replica was removed.
-    state: Option<State>,
-    last_write: u64,
-    entries_at: u64,
-    meta: Option<Bytes>,
-    retired: Option<String>,
-    /// The entries after the compacted ones, each with its segment and write.
-    entries: Vec<Option<(Entry, u64, u64)>>,
-    missing: usize,
-    older: OlderWrites,
-}
-
-impl Reader {
-    fn read(&mut self, segment: u64, bytes: &[u8], write: &Found) {
-        let Found { number, head, .. } = write;
-        if self.last_write == 0 {
-            self.last_write = *number;
-            self.state.clone_from(&head.state);
-            self.entries_at = if head.replaces() { *number } else { head.previous_entries_at };
-            self.older = OlderWrites::new(0);
-            if let Some(state) = &self.state {
-                self.missing = (state.last - state.compacted) as usize;
-                self.entries = vec![None; self.missing];
-            }
-        }
-        let Some(state) = &self.state else { return };
-        if self.meta.is_none() && head.meta.is_some() {
-            self.meta.clone_from(&head.meta);
-            if *number != state.meta_at {
-                self.retired.get_or_insert_with(|| format!("write {} is missing", state.meta_at));
-            }
-        }
-        let valid_before = self.older.visit(write);
-        if self.missing == 0 {
-            return;
-        }
-        write.for_each_entry(bytes, |index, entry| {
-            if index > state.compacted
-                && index < valid_before
-                && let Some(slot @ None) = self.entries.get_mut((index - state.compacted - 1) as usize)
-            {
-                *slot = Some((entry(), segment, *number));
-                self.missing -= 1;
-            }
-        });
-    }
-
-    /// Returns `None` if the replica was removed.
-    fn finish(self, id: u64, salvage_reason: Option<&str>) -> Result<Option<(RecoveredReplica, Replica)>, LogError> {
-        let Some(mut state) = self.state else { return Ok(None) };
-        if self.meta.is_none() && state.meta_at > 0 && salvage_reason.is_none() {
-            return Err(LogError::Corrupt(format!("write {} of replica {id} is missing", state.meta_at)));
-        }
-        state.retired = state.retired.or(salvage_reason.map(str::to_owned)).or(self.retired);
-        let entries: Vec<(Entry, u64, u64)> = self.entries.into_iter().map_while(|e| e).collect();
-        let found = state.compacted + entries.len() as u64;
-        if found < state.last {
-            state.retired.get_or_insert_with(|| format!("entry {} cannot be read", found + 1));
-            state.last = found;
-            state.commit = state.commit.min(found);
-        }
-        let State { term, vote, commit, compacted, .. } = state;
-        let mut replica = Replica { last_write: self.last_write, entries_at: self.entries_at, ..Replica::default() };
-        for (entry, segment, write) in &entries {
-            let bytes = (entry.data.len() + entry.context.len() + 32) as u64;
-            replica.add_place(Place { first: entry.index, segment: *segment, last_write: *write, bytes });
-        }
-        let meta = self.meta.unwrap_or_default();
-        let recovered = RecoveredReplica {
-            id,
-            meta: meta.to_vec(),
-            hard: HardState { term, vote, commit, ..HardState::default() },
-            compacted_to: compacted,
-            entries: entries.into_iter().map(|(entry, ..)| entry).collect(),
-            retired: state.retired.clone(),
-        };
-        (replica.state, replica.meta) = (state, meta);
-        Ok(Some((recovered, replica)))
-    }
-}
-
-/// All segments, read from the newest to the oldest.
-#[derive(Default)]
-struct Recovery {
-    segments: VecDeque<Segment>,
-    replicas: BTreeMap<u64, Reader>,
-    /// The last write that counts.
-    end: u64,
-    /// Writes up to this one were durable.
-    synced: u64,
-    /// The last write found.
-    last_found: u64,
-    /// The fingerprint in it.
-    fingerprint: u64,
-}
-
-impl Recovery {
-    fn read(dir: &Path, marked: u64) -> Result<Recovery, LogError> {
-        let mut recovery = Recovery { synced: marked, ..Recovery::default() };
-        let threads = std::thread::available_parallelism().map_or(2, |n| n.get()).min(8);
-        let newest_first: Vec<u64> = segments(dir)?.into_iter().rev().collect();
-        let ends = std::iter::once(u64::MAX).chain(newest_first.iter().copied());
-        let numbers: Vec<Range<u64>> = newest_first.iter().zip(ends).map(|(first, end)| *first..end).collect();
-        let is_newest = |segment: u64| newest_first.first() == Some(&segment);
-        // A few at a time, because memory may be scarce.
-        for some in numbers.chunks(threads) {
-            let read: Vec<_> = std::thread::scope(|scope| {
-                let spawn = |n: &Range<u64>| {
-                    let (numbers, is_newest) = (n.clone(), is_newest(n.start));
-                    scope.spawn(move || read_segment(dir, numbers, is_newest))
-                };
-                let threads: Vec<_> = some.iter().map(spawn).collect();
-                threads.into_iter().map(|thread| thread.join()).collect()
-            });
-            for (numbers, read) in some.iter().zip(read) {
-                let (bytes, mut writes) = read.map_err(|_| LogError::Corrupt("a thread panicked".into()))??;
-                let first_write = numbers.start;
-                if is_newest(first_write) {
-                    let durable_before = writes.iter().map(|w| w.head.synced).max().unwrap_or(0);
-                    // A new segment starts when everything before it is durable.
-                    recovery.synced = recovery.synced.max(durable_before).max(first_write - 1);
-                    recovery.end = drop_incomplete_end(&mut writes, first_write, recovery.synced);
-                }
-                for write in writes.iter().rev() {
-                    if recovery.last_found == 0 {
-                        (recovery.last_found, recovery.fingerprint) = (write.number, write.head.fingerprint);
-                    }
-                    if write.head.replica != RESERVED {
-                        recovery.replicas.entry(write.head.replica).or_default().read(first_write, &bytes, write);
-                    }
-                }
-                recovery.segments.push_front(Segment { first_write, bytes: bytes.len() as u64 });
-            }
-        }
-        Ok(recovery)
-    }
-
-    /// Fails if the newest state of a replica is missing.
-    fn check(&mut self) -> Result<(), LogError> {
-        if self.end < self.synced {
-            return Err(LogError::LostTail { synced: self.synced, recovered: self.end });
-        }
-        let fingerprint_since = |first: u64| {
-            let alive = self.replicas.iter().filter(|(_, found)| found.state.is_some() && found.last_write >= first);
-            alive.fold(0, |all, (id, found)| all ^ fingerprint(*id, found.last_write))
-        };
-        // The last segment starts with the state of every replica. So a replica without a state there was removed. If a
-        // crash interrupted this first part, older segments count too.
-        let newest_segment = self.segments.back().map_or(0, |segment| segment.first_write);
-        let complete = |first: &u64| (self.last_found, self.fingerprint) == (self.end, fingerprint_since(*first));
-        let first = [newest_segment, 0].into_iter().find(complete);
-        let first = first.ok_or_else(|| LogError::Corrupt("the last write of a replica is missing".into()))?;
-        self.replicas.retain(|_, found| found.last_write >= first);
-        Ok(())
-    }
-}
-
-/// Drops the first incomplete write after `synced`, and all writes behind it. Returns the number of the last one left.
-fn drop_incomplete_end(writes: &mut Vec<Found>, first_write: u64, synced: u64) -> u64 {
-    let mut next = first_write;
-    let incomplete = writes.iter().position(|w| {
-        let follows = w.number == next;
-        next = w.number + 1;
-        w.number > synced && (!follows || w.is_damaged())
-    });
-    writes.truncate(incomplete.unwrap_or(writes.len()));
-    writes.last().map_or(first_write - 1, |w| w.number)
-}
-
-fn path(dir: &Path, segment: u64) -> PathBuf {
-    dir.join(format!("{segment}{SUFFIX}"))
-}
-
 fn create_segment(dir: &Path, first: u64) -> Result<File, LogError> {
     let path = path(dir, first);
     create_file(&path).and_then(|file| sync_dir(dir).map(|()| file)).map_err(|e| LogError::io(path.display(), &e))
-}
-
-/// The first write of each segment, in order.
-fn segments(dir: &Path) -> Result<Vec<u64>, LogError> {
-    let io = |e: io::Error| LogError::io(dir.display(), &e);
-    let names: io::Result<Vec<_>> = std::fs::read_dir(dir).map_err(io)?.map(|entry| Ok(entry?.file_name())).collect();
-    let number =
-        |name: &std::ffi::OsString| name.to_str()?.strip_suffix(SUFFIX)?.parse().ok().filter(|first| *first > 0);
-    let mut segments: Vec<u64> = names.map_err(io)?.iter().filter_map(number).collect();
-    segments.sort_unstable();
-    Ok(segments)
-}
-
-fn read_segment(dir: &Path, numbers: Range<u64>, is_newest: bool) -> Result<(Vec<u8>, Vec<Found>), LogError> {
-    let path = path(dir, numbers.start);
-    let read = || {
-        let file = File::open(&path)?;
-        if is_newest {
-            // Now its writes count as durable. After a failed sync, the page cache may differ from the disk.
-            file.sync_data()?;
-            #[cfg(any(target_os = "linux", target_os = "android"))]
-            let _ = rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed);
-        }
-        std::fs::read(&path)
-    };
-    let bytes = read().map_err(|e| LogError::io(path.display(), &e))?;
-    let writes = segment::parse(&bytes, numbers);
-    Ok((bytes, writes))
 }

@@ -5,7 +5,8 @@
 //! - Completions come in order. Each one covers all earlier batches.
 //! - A failure is reported once. After it, nothing is written or reported.
 
-use super::log_engine::{Batch, LogEngine, LogError};
+use super::log_engine::{Batch, LogEngine};
+use super::log_error::LogError;
 use crate::clock;
 use crate::observe::SharedHistogram;
 use crema_core::MonoTime;

@@ -6,7 +6,7 @@
 //!   identity             node id, cluster, incarnation; replaced atomically  directory.rs
 //!   fingerprint          of the cluster version that may be in the log       fingerprint.rs
 //!   log/synced           how far the log was synced, two slots               marker.rs
-//!   log/<number>.log     segments of the log of all replicas                 log_engine.rs, segment.rs
+//!   log/<number>.log     segments of the log of all replicas                 log_engine.rs, recovery.rs, segment.rs
 //!   gossip               the last generation of gossip, written by `crema-gossip`
 //!   address              where the node last ran, as text; optional
 //!   forked               why the node must not start again, as text; optional
@@ -20,21 +20,26 @@
 //! - After a successful opening, no durable write is missing, except of retired replicas.
 //! - Nothing is written after a failed write or sync.
 //!
-//! `driver::storage` decides what a node does about damaged files.
+//! `driver::storage` and `driver::data_on_disk` decide what a node does about damaged files.
 
 pub mod checkpoint;
 pub mod directory;
 mod fingerprint;
 mod locked;
 pub mod log_engine;
+mod log_error;
+mod log_reader;
 pub mod log_writer;
 pub(crate) mod marker;
 mod open;
+mod recovery;
 mod segment;
 
 pub use checkpoint::{CheckpointError, CheckpointId, CheckpointReader, CheckpointWriter};
 pub use directory::{DataDir, DirError, Identity, Mode};
-pub use log_engine::{Batch, LogEngine, LogError, LogOptions, LogWrite, RecoveredReplica};
+pub use log_engine::{Batch, LogEngine, LogOptions, LogWrite, RecoveredLog, RecoveredReplica};
+pub use log_error::LogError;
+pub use log_reader::LogReader;
 pub use log_writer::{LogStats, LogWriter, SubmitError};
 
 use rustix::fs::{FlockOperation, flock};

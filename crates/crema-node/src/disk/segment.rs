@@ -13,9 +13,14 @@
 use bytes::Bytes;
 use raft::eraftpb::{Entry, EntryType};
 use serde::{Deserialize, Serialize};
+use std::io;
 use std::ops::Range;
+use std::path::{Path, PathBuf};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
+/// Each segment starts with a write of this id, so that it is never empty.
+pub(super) const RESERVED: u64 = u64::MAX;
+const SUFFIX: &str = ".log";
 const CHECKSUM_BYTES: usize = 8;
 const PREFIX_BYTES: usize = 24 + CHECKSUM_BYTES;
 
@@ -67,11 +72,13 @@ pub(super) fn fingerprint(replica: u64, last_write: u64) -> u64 {
     if last_write == 0 { 0 } else { xxh3_64_with_seed(&replica.to_le_bytes(), last_write) }
 }
 
-/// A write that was found in a segment.
+/// A write that was found in a segment. Its positions count from the first byte that was parsed.
 #[derive(Debug)]
 pub(super) struct Found {
     pub(super) number: u64,
     pub(super) head: Head,
+    /// Where it is. The file can end in its second head.
+    pub(super) bytes: Range<usize>,
     /// Where its entries are. `None` if they are damaged.
     pub(super) entries: Option<Range<usize>>,
 }
@@ -81,22 +88,40 @@ impl Found {
         self.entries.is_none()
     }
 
-    /// Passes the index of each entry and a function that copies the entry from the segment.
-    pub(super) fn for_each_entry(&self, segment: &[u8], mut f: impl FnMut(u64, &dyn Fn() -> Entry)) {
-        let Some(range) = self.entries.clone().filter(|range| !range.is_empty()) else { return };
-        let entries: Vec<(u8, u64, &[u8], &[u8])> = postcard::from_bytes(&segment[range]).unwrap_or_default();
-        for (index, (kind, term, data, context)) in (self.head.first..).zip(entries) {
-            f(index, &|| {
-                let entry_type = match kind {
-                    0 => EntryType::EntryNormal,
-                    1 => EntryType::EntryConfChange,
-                    _ => EntryType::EntryConfChangeV2,
-                };
-                let (data, context) = (Bytes::copy_from_slice(data), Bytes::copy_from_slice(context));
-                Entry { entry_type, term, index, data, context, ..Entry::default() }
-            });
-        }
+    /// Its entries. They share the memory of `parsed`.
+    pub(super) fn entries_in<'a>(&self, parsed: &'a Bytes) -> impl DoubleEndedIterator<Item = Entry> + use<'a> {
+        let encoded = self.entries.clone().map_or(&[][..], |range| &parsed[range]);
+        let fields: Vec<(u8, u64, &[u8], &[u8])> = postcard::from_bytes(encoded).unwrap_or_default();
+        let first = self.head.first;
+        fields.into_iter().enumerate().map(move |(position, (kind, term, data, context))| {
+            let entry_type = match kind {
+                0 => EntryType::EntryNormal,
+                1 => EntryType::EntryConfChange,
+                _ => EntryType::EntryConfChangeV2,
+            };
+            let (data, context) = (parsed.slice_ref(data), parsed.slice_ref(context));
+            Entry { entry_type, term, index: first + position as u64, data, context, ..Entry::default() }
+        })
     }
+}
+
+/// Approximate bytes of an entry, on disk and in a queue.
+pub(super) fn entry_bytes(entry: &Entry) -> usize {
+    entry.data.len() + entry.context.len() + 32
+}
+
+pub(super) fn path(dir: &Path, segment: u64) -> PathBuf {
+    dir.join(format!("{segment}{SUFFIX}"))
+}
+
+/// The first write of each segment in this directory, in order.
+pub(super) fn list(dir: &Path) -> io::Result<Vec<u64>> {
+    let names: io::Result<Vec<_>> = std::fs::read_dir(dir)?.map(|entry| Ok(entry?.file_name())).collect();
+    let number =
+        |name: &std::ffi::OsString| name.to_str()?.strip_suffix(SUFFIX)?.parse().ok().filter(|first| *first > 0);
+    let mut segments: Vec<u64> = names?.iter().filter_map(number).collect();
+    segments.sort_unstable();
+    Ok(segments)
 }
 
 /// Appends a write to `out`. Its position in the file is `start`.
@@ -121,17 +146,22 @@ pub(super) fn append(out: &mut Vec<u8>, start: u64, number: u64, mut head: Head,
 
 /// Finds all writes with these numbers. Skips damaged parts.
 pub(super) fn parse(segment: &[u8], numbers: Range<u64>) -> Vec<Found> {
+    parse_part(segment, 0, numbers)
+}
+
+/// The same for a part of a segment, which has this position in its file.
+pub(super) fn parse_part(part: &[u8], position: u64, numbers: Range<u64>) -> Vec<Found> {
     let (mut writes, mut at, mut next) = (Vec::new(), 0, numbers.start);
-    while let Some((found, end)) = (at..segment.len()).find_map(|at| write_at(segment, at, next..numbers.end)) {
+    while let Some(found) = (at..part.len()).find_map(|at| write_at(part, position, at, next..numbers.end)) {
         next = found.number + 1;
-        at = end;
+        at = found.bytes.end;
         writes.push(found);
     }
     writes
 }
 
-/// Returns the write whose first or second head is at `at`, and the end of the write.
-fn write_at(segment: &[u8], at: usize, numbers: Range<u64>) -> Option<(Found, usize)> {
+/// Returns the write whose first or second head is at `at`.
+fn write_at(segment: &[u8], position: u64, at: usize, numbers: Range<u64>) -> Option<Found> {
     let word = |i: usize| Some(u64::from_le_bytes(*segment.get(at + 8 * i..)?.first_chunk()?));
     // Each write has more than one byte.
     let number = word(0).filter(|n| numbers.contains(n) && n - numbers.start <= segment.len() as u64)?;
@@ -139,15 +169,15 @@ fn write_at(segment: &[u8], at: usize, numbers: Range<u64>) -> Option<(Found, us
     let distance = head_len.checked_add(data_len)?;
     let starts = [Some(at), at.checked_sub(distance)].into_iter().flatten();
     let (prefix, sum) = (&segment[at..at + PREFIX_BYTES - CHECKSUM_BYTES], word(3)?);
-    let start = starts.into_iter().find(|start| checksum(prefix, *start as u64) == sum)?;
+    let start = starts.into_iter().find(|start| checksum(prefix, position + *start as u64) == sum)?;
     let (content, sum) = segment.get(at..at.checked_add(head_len)?)?.split_last_chunk()?;
-    if checksum(content, start as u64).to_le_bytes() != *sum {
+    if checksum(content, position + start as u64).to_le_bytes() != *sum {
         return None;
     }
     let head: Head = postcard::from_bytes(content.get(PREFIX_BYTES..)?).ok()?;
     let range = start + head_len..start + distance;
     let entries = segment.get(range.clone()).filter(|data| checksum(data, 0) == head.entries_checksum).map(|_| range);
-    Some((Found { number, head, entries }, start + distance + head_len))
+    Some(Found { number, head, bytes: start..start + distance + head_len, entries })
 }
 
 fn checksum(bytes: &[u8], seed: u64) -> u64 {

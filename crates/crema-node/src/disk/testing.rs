@@ -1,6 +1,6 @@
 //! Helpers for the tests of this module.
 
-use super::log_engine::{Batch, LogEngine, LogOptions, LogWrite, RecoveredReplica};
+use super::{Batch, LogEngine, LogError, LogOptions, LogWrite, RecoveredLog};
 use raft::eraftpb::{Entry, HardState};
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -69,14 +69,50 @@ impl Rng {
     }
 }
 
+/// A recovered replica with its entries.
+#[derive(Clone, Debug, PartialEq)]
+pub(super) struct WholeReplica {
+    pub(super) id: u64,
+    pub(super) meta: Vec<u8>,
+    pub(super) hard: HardState,
+    pub(super) compacted_to: u64,
+    pub(super) entries: Vec<Entry>,
+    pub(super) retired: Option<String>,
+}
+
+impl WholeReplica {
+    pub(super) fn last_index(&self) -> u64 {
+        self.compacted_to + self.entries.len() as u64
+    }
+}
+
+/// Reads all entries, and checks them against the terms that the replica names.
+pub(super) fn read_whole((engine, log): (LogEngine, RecoveredLog)) -> (LogEngine, Vec<WholeReplica>) {
+    let (mut reader, mut all) = (log.entries, BTreeMap::<u64, Vec<Entry>>::new());
+    while let Some((replica, entries)) = reader.next_batch().unwrap() {
+        all.entry(replica).or_default().extend(entries);
+    }
+    let whole = log.replicas.into_iter().map(|r| {
+        let entries = all.remove(&r.id).unwrap_or_default();
+        let named = r.terms.into_iter().flat_map(|(indexes, term)| indexes.map(move |index| (index, term)));
+        assert!(named.eq(entries.iter().map(|e| (e.index, e.term))), "replica {}", r.id);
+        WholeReplica { id: r.id, meta: r.meta, hard: r.hard, compacted_to: r.compacted_to, entries, retired: r.retired }
+    });
+    (engine, whole.collect())
+}
+
+pub(super) fn open_whole(dir: &Path, options: LogOptions) -> Result<(LogEngine, Vec<WholeReplica>), LogError> {
+    LogEngine::open(dir, options).map(read_whole)
+}
+
 #[derive(Clone, Default)]
 pub(super) struct Model {
-    replicas: BTreeMap<u64, RecoveredReplica>,
+    replicas: BTreeMap<u64, WholeReplica>,
     next_id: u64,
 }
 
 impl Model {
-    pub(super) fn recovered(&self) -> Vec<RecoveredReplica> {
+    pub(super) fn recovered(&self) -> Vec<WholeReplica> {
         self.replicas.values().cloned().collect()
     }
 
@@ -89,7 +125,7 @@ impl Model {
             let meta = vec![self.next_id as u8; rng.below(50) as usize];
             let replica = self.next_id;
             let compacted_to = rng.below(3);
-            let fresh = RecoveredReplica {
+            let fresh = WholeReplica {
                 id: replica,
                 meta: meta.clone(),
                 hard: HardState::default(),
@@ -145,7 +181,7 @@ impl Model {
 }
 
 /// Returns the expected content after each write of a replica.
-pub(super) fn small_log(dir: &Path, options: LogOptions, writes: u64) -> BTreeMap<u64, Vec<RecoveredReplica>> {
+pub(super) fn small_log(dir: &Path, options: LogOptions, writes: u64) -> BTreeMap<u64, Vec<WholeReplica>> {
     let mut rng = Rng::new(writes);
     let mut model = Model::default();
     let mut history = BTreeMap::new();

@@ -2,10 +2,11 @@
 #![expect(clippy::print_stdout, reason = "figures shown with --nocapture")]
 
 use super::checkpoint::{self, CheckpointId, CheckpointReader, CheckpointWriter};
-use super::log_engine::{Batch, LogEngine, LogError, LogOptions, LogWrite, RecoveredReplica};
 use super::segment::{self, Head, parse};
-use super::testing::{HASHED_BYTES, Model, Rng, copy_dir, scratch, small_log};
-use super::{DataDir, DirError, LogWriter, Mode, SubmitError};
+use super::testing::{HASHED_BYTES, Model, Rng, WholeReplica, copy_dir, open_whole, read_whole, scratch, small_log};
+use super::{Batch, DataDir, DirError, LogEngine, LogError, LogOptions, LogWrite, LogWriter, Mode, SubmitError};
+use crema_core::operation::string::Get;
+use crema_core::{EntryBuilder, KeyRef, LogTime, Op, Seq, SessionId, SessionTag, encode_ops};
 use crossbeam::channel::unbounded;
 use raft::eraftpb::{Entry, HardState};
 use std::collections::BTreeMap;
@@ -32,8 +33,8 @@ fn batch(number: u64, writes: Vec<LogWrite>) -> Batch {
     Batch { number, writes }
 }
 
-fn open(dir: &Path) -> Result<(LogEngine, Vec<RecoveredReplica>), LogError> {
-    LogEngine::open(dir, OPTIONS)
+fn open(dir: &Path) -> Result<(LogEngine, Vec<WholeReplica>), LogError> {
+    open_whole(dir, OPTIONS)
 }
 
 fn new_log() -> (tempfile::TempDir, LogEngine) {
@@ -107,6 +108,46 @@ fn needed_entries_are_copied_before_their_segment_is_deleted() {
     }
     let bytes: u64 = segments(dir.path()).iter().map(|p| fs::metadata(p).unwrap().len()).sum();
     assert!(bytes < 150 << 10, "{bytes} bytes");
+}
+
+#[test]
+fn entries_are_read_in_the_order_of_their_first_writes() {
+    let dir = scratch();
+    LogEngine::create(dir.path()).unwrap();
+    let (mut engine, _) = open_whole(dir.path(), MANY_COPIES).unwrap();
+    let write = |replica, index| LogWrite { replica, entries: vec![entry(index, 1, 100)], ..Default::default() };
+    let request_at = |replica, time| {
+        let mut request = EntryBuilder::new(LogTime(time), 0);
+        let tag = SessionTag { session: SessionId(1), seq: Seq(1), low: Seq(1) };
+        request.push(tag, &encode_ops(&[Op::Get(Get { key: KeyRef::new(0, b"k").unwrap() })]).unwrap());
+        LogWrite { replica, entries: vec![Entry { data: request.finish(), ..entry(1, 1, 0) }], ..Default::default() }
+    };
+    engine.write(&[batch(0, vec![request_at(9, 10), request_at(8, 20)])]).unwrap();
+    // These writes move both entries to the end of the log, again and again.
+    for number in 1..=200 {
+        write_other(&mut engine, number).and_then(|()| engine.trim()).unwrap();
+    }
+    assert!(!dir.path().join("1.log").exists());
+    let later = [(4, 1), (3, 1), (9, 2), (4, 2)];
+    engine.write(&[batch(201, later.map(|(replica, index)| write(replica, index)).into())]).unwrap();
+    drop(engine);
+    let (_engine, mut log) = LogEngine::open(dir.path(), MANY_COPIES).unwrap();
+    let batches = std::iter::from_fn(|| log.entries.next_batch().unwrap());
+    let read = batches.flat_map(|(replica, entries)| entries.into_iter().map(move |e| (replica, e.index)));
+    assert_eq!(Vec::from_iter(read), [&[(9, 1), (8, 1), (2, 200)], &later[..]].concat());
+}
+
+#[test]
+fn an_entry_that_is_damaged_after_the_opening_is_an_error() {
+    let (dir, mut engine) = new_log();
+    let write = LogWrite { replica: 1, entries: vec![entry(1, 1, 1_000)], ..Default::default() };
+    engine.write(&[batch(1, vec![write])]).unwrap();
+    drop(engine);
+    let file = last_file(dir.path());
+    let (_engine, mut log) = LogEngine::open(dir.path(), OPTIONS).unwrap();
+    zero(&file, size(&file) - 600..size(&file) - 500);
+    let error = log.entries.next_batch().unwrap_err();
+    assert!(error.to_string().contains("entry 1 of replica 1 can no longer be read"), "{error}");
 }
 
 #[test]
@@ -201,13 +242,13 @@ enum Opened {
     Refused,
 }
 
-fn is_known(found: &RecoveredReplica, was: &RecoveredReplica) -> bool {
+fn is_known(found: &WholeReplica, was: &WholeReplica) -> bool {
     // A retired replica may have an older `meta`, and lacks entries.
     found == was || found.retired.is_some() && was.entries.starts_with(&found.entries)
 }
 
 /// All replicas that are not retired must equal a state in `history`, not older than `synced`.
-fn judge(dir: &Path, history: &BTreeMap<u64, Vec<RecoveredReplica>>, synced: u64, what: &str) -> Opened {
+fn judge(dir: &Path, history: &BTreeMap<u64, Vec<WholeReplica>>, synced: u64, what: &str) -> Opened {
     match open(dir) {
         Ok((mut engine, replicas)) => {
             let sequence = recovered(dir);
@@ -230,7 +271,7 @@ fn judge(dir: &Path, history: &BTreeMap<u64, Vec<RecoveredReplica>>, synced: u64
             // Opening a log is slow.
             if !what.starts_with("cut") || what.ends_with('7') {
                 assert!(open(dir).is_err(), "{what}: the log was refused once, then accepted");
-                if let Ok((engine, replicas)) = LogEngine::salvage(dir, OPTIONS, "its end") {
+                if let Ok((engine, replicas)) = LogEngine::salvage(dir, OPTIONS, "its end").map(read_whole) {
                     assert!(replicas.iter().all(|r| r.retired.as_deref() == Some("its end")), "{what}");
                     drop(engine);
                     assert_eq!(open(dir).unwrap().1, replicas, "{what}: retired replicas stay retired");

@@ -2,9 +2,10 @@
 
 use crate::clock;
 use crate::driver::HostInterface;
+use crate::driver::data_on_disk::DataOnDisk;
 use crate::driver::recording::{RecordOptions, Recorder};
 use crema_core::{MonoTime, Now, ShardId};
-use crema_shard::group::durable::Recovered;
+use crema_shard::group::durable::{DataInMemory, StoredData};
 use crema_shard::recording::{self, Event};
 use crema_shard::shape::{Change, Objection};
 use crema_shard::{Account, ConnId, Effects, Host, HostConfig, HostStatus, Input, RoutingView};
@@ -18,21 +19,30 @@ pub struct NodeHost {
 }
 
 impl NodeHost {
-    /// Starts a host with the replicas that were on disk.
+    /// Starts a host with the replicas that are on disk. Reading them can take minutes.
     ///
     /// # Errors
     /// A sentence that says why the data or the file of the recording cannot be used.
     pub fn start(
         config: HostConfig,
-        recovered: Vec<Recovered>,
+        stored: Option<DataOnDisk>,
         record: Option<RecordOptions>,
     ) -> Result<NodeHost, String> {
-        let Some(options) = record else {
-            return Ok(NodeHost { host: Host::recovered(config, recovered, clock::now())?, recorder: None });
+        let has_replicas = stored.as_ref().is_some_and(DataOnDisk::has_replicas);
+        let mut disk: Box<dyn StoredData> = match stored {
+            Some(disk) => Box::new(disk),
+            None => Box::new(DataInMemory::default()),
         };
-        let mut recorder = Recorder::create(options)?;
-        let host = recording::start(config, recovered, clock::now(), |event| recorder.write_start(event))?;
-        Ok(NodeHost { host, recorder: Some(recorder) })
+        let (now, mut recorder) = (clock::now(), record.map(Recorder::create).transpose()?);
+        let host = match &mut recorder {
+            Some(recorder) => recording::start(config, &mut *disk, now, |event| recorder.write_start(event)),
+            None => Host::recovered(config, &mut *disk, now),
+        };
+        let host = host.map_err(|why| format!("the data directory cannot be used: {why}"))?;
+        if has_replicas {
+            tracing::info!(took = ?clock::mono().since(now.mono), "read all replicas from disk");
+        }
+        Ok(NodeHost { host, recorder })
     }
 
     /// [`Host::view`].

@@ -46,6 +46,7 @@ use tokio::time::{Instant, Sleep};
 mod apply_threads;
 pub(crate) mod client;
 pub mod core_thread;
+pub mod data_on_disk;
 mod garbage;
 mod handle;
 pub mod host;

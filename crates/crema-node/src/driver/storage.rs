@@ -1,7 +1,7 @@
 //! Opens the data directory and runs the threads that write to it.
 //!
 //! ```text
-//!   start:   data dir -> identity -> log -> checkpoints, read in parallel -> Recovered, for the host
+//!   start:   data dir -> identity -> log -> DataOnDisk, for the restart of the host
 //!
 //!   driver --batch--> LogWriter (one write and one sync for all queued batches) --durable up to n--> driver
 //!          --chunk--> checkpoint thread (one file per replica) ----------------------CheckpointWritten--> driver
@@ -15,23 +15,20 @@
 //! A failed write stops the node: the file contents are unknown, and a second fsync may not report the error again.
 
 use crate::clock;
-use crate::disk::checkpoint::{self, CheckpointError, CheckpointReader, CheckpointWriter};
+use crate::disk::checkpoint::{self, CheckpointError, CheckpointWriter};
 use crate::disk::{
     Batch, CheckpointId, DataDir, DirError, Identity, LogEngine, LogError, LogOptions, LogStats, LogWriter, Mode,
-    RecoveredReplica, SubmitError,
+    SubmitError,
 };
+use crate::driver::data_on_disk::DataOnDisk;
 use crate::driver::{Input, Inputs};
-use bytes::Bytes;
-use crema_core::log::snapshot::OF_A_NEWER_PROGRAM;
 use crema_core::{NodeId, ReplicaId};
-use crema_shard::group::durable::{GroupRecord, Recovered};
 use crema_shard::host::DISK_TIMEOUT;
 use crema_shard::{CheckpointWrite, PersistBatch};
 use crossbeam::channel::{Receiver, Sender, unbounded};
-use std::cell::Cell;
 use std::collections::{HashMap, VecDeque};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
 use std::time::Duration;
@@ -44,8 +41,7 @@ const QUEUE_WAIT: Duration = Duration::from_micros(200);
 pub struct Opened {
     dir: DataDir,
     engine: LogEngine,
-    /// The replicas on disk.
-    pub recovered: Vec<Recovered>,
+    stored: Option<DataOnDisk>,
 }
 
 /// Why a data directory cannot be used.
@@ -65,7 +61,7 @@ pub enum StorageError {
 }
 
 impl Opened {
-    /// Opens or creates the data directory and reads all replicas, which can take minutes. Half of `log_bytes` becomes
+    /// Opens or creates the data directory and checks its log, which can take minutes. Half of `log_bytes` becomes
     /// [`LogOptions::spare_bytes`].
     ///
     /// Damage is logged and is not an error. If the log is damaged, `draw` returns the node's new incarnation.
@@ -77,13 +73,12 @@ impl Opened {
         draw: impl Fn() -> Result<u128, String>,
     ) -> Result<Opened, StorageError> {
         let options = LogOptions { spare_bytes: (log_bytes / 2).max(MIN_SPARE_LOG_BYTES), ..LogOptions::default() };
-        let began = clock::mono();
         let disk = |reason: String| StorageError::Disk { path: path.to_owned(), reason };
         let (mut dir, _) = DataDir::open(path, node.0, cluster, Mode::Durable)?;
         let missing = || disk("it contains no log".to_owned());
         let (log, checkpoints) = (dir.log_dir().ok_or_else(missing)?, dir.checkpoint_dir().ok_or_else(missing)?);
         let failed = |e: LogError| disk(e.to_string());
-        let (engine, replicas) = match LogEngine::open(&log, options) {
+        let (engine, recovered) = match LogEngine::open(&log, options) {
             Err(e) if e.is_lost() => {
                 let why = e.to_string();
                 tracing::error!(
@@ -106,16 +101,13 @@ impl Opened {
             }
             opened => opened.map_err(failed)?,
         };
-        let recovered = recover_all(&checkpoints, replicas).map_err(disk)?;
-        if !recovered.is_empty() {
-            let entries: usize = recovered.iter().map(|r| r.entries.len()).sum();
-            let took = clock::mono().since(began);
-            tracing::info!(
-                path = %path.display(), replicas = recovered.len(), entries, ?took,
-                "read all replicas from disk"
-            );
-        }
-        Ok(Opened { dir, engine, recovered })
+        let stored = Some(DataOnDisk::open(checkpoints, recovered).map_err(disk)?);
+        Ok(Opened { dir, engine, stored })
+    }
+
+    /// The data on disk. Read it before [`Opened::start`].
+    pub fn take_stored(&mut self) -> Option<DataOnDisk> {
+        self.stored.take()
     }
 
     /// The node's identity.
@@ -157,77 +149,6 @@ impl Opened {
         };
         Ok((storage, Arc::new(Mutex::new(self.dir))))
     }
-}
-
-/// An error is not damage: the system failed, or another version of Crema wrote the files.
-fn recover_all(checkpoints: &Path, replicas: Vec<RecoveredReplica>) -> Result<Vec<Recovered>, String> {
-    // Ignore files that no record names: their record was never durable.
-    let mut named = Vec::new();
-    for replica in replicas.iter().filter(|r| !r.meta.is_empty()) {
-        let record = GroupRecord::decode(&replica.meta).map_err(|e| format!("replica {}: {e}", replica.id))?;
-        named.extend(record.point().map(|p| CheckpointId { replica: replica.id, index: p.index }));
-    }
-    checkpoint::open_dir(checkpoints, &named).map_err(|e| e.to_string())?;
-    // Replicas without a record never acknowledged anything.
-    let work: Mutex<Vec<_>> = Mutex::new(replicas.into_iter().filter(|r| !r.meta.is_empty()).collect());
-    let total = work.lock().unwrap_or_else(PoisonError::into_inner).len();
-    let done = AtomicUsize::new(0);
-    let results: Mutex<Vec<Result<Recovered, String>>> = Mutex::new(Vec::new());
-    let threads = std::thread::available_parallelism().map_or(2, |n| n.get()).min(8);
-    let last_logged = AtomicU64::new(clock::mono().0);
-    std::thread::scope(|scope| {
-        for _ in 0..threads {
-            scope.spawn(|| {
-                while let Some(replica) = { work.lock().unwrap_or_else(PoisonError::into_inner).pop() } {
-                    let result = recover(checkpoints, replica);
-                    results.lock().unwrap_or_else(PoisonError::into_inner).push(result);
-                    let done = done.fetch_add(1, Ordering::Relaxed) + 1;
-                    let (now, last) = (clock::mono().0, last_logged.load(Ordering::Relaxed));
-                    if now.saturating_sub(last) >= 1_000_000_000 {
-                        last_logged.store(now, Ordering::Relaxed);
-                        tracing::info!("reading from disk: {done} of {total} replicas");
-                    }
-                }
-            });
-        }
-    });
-    let results = results.into_inner().unwrap_or_else(PoisonError::into_inner);
-    results.into_iter().collect()
-}
-
-fn recover(checkpoints: &Path, replica: RecoveredReplica) -> Result<Recovered, String> {
-    let id = replica.id;
-    let record = GroupRecord::decode(&replica.meta).map_err(|e| format!("replica {id}: {e}"))?;
-    // I/O errors and files of a newer version are not damage: a later start may succeed.
-    let start_fails = Cell::new(false);
-    let note = |e: CheckpointError| {
-        let gone = matches!(&e, CheckpointError::Io { source, .. } if source.kind() == std::io::ErrorKind::NotFound);
-        let damaged = matches!(e, CheckpointError::Corrupt { .. });
-        start_fails.set(!gone && !damaged);
-        e.to_string()
-    };
-    let reader = record.point().map(|point| CheckpointReader::open(checkpoints, id, point.index));
-    let (reader, error) = match reader.transpose() {
-        Ok(reader) => (reader, None),
-        Err(e) => (None, Some(Err(note(e)))),
-    };
-    let chunks = reader.into_iter().flatten().map(|chunk| chunk.map(Bytes::from).map_err(note));
-    let recovered =
-        Recovered::new(record, replica.hard, replica.entries, error.into_iter().chain(chunks), replica.retired);
-    let Some(damage) = &recovered.damage else { return Ok(recovered) };
-    if start_fails.get() || damage.contains(OF_A_NEWER_PROGRAM) {
-        return Err(format!("replica {id}: {damage}"));
-    }
-    let shard = recovered.record.shard;
-    if recovered.retired {
-        tracing::error!(%shard, replica = id, %damage, "the log of a replica is damaged: the replica is replaced");
-    } else {
-        tracing::error!(
-            %shard, replica = id, %damage,
-            "the checkpoint of a replica is damaged: the replica gets a snapshot from another one"
-        );
-    }
-    Ok(recovered)
 }
 
 #[derive(Debug, Default)]
@@ -290,7 +211,7 @@ impl Storage {
                 entries: w.entries,
                 hard: w.hard,
                 meta: w.record.map(|r| r.to_vec()),
-                // A leader's snapshot replaces the log. Later entries were never committed: see [`Recovered::new`].
+                // A leader's snapshot replaces the log. Later entries were never committed: see `Recovered::new`.
                 compact_to: w.compact_to.max(w.state.filter(|_| w.clear)),
                 remove: w.remove,
                 retire: w.retire,
@@ -437,26 +358,6 @@ impl CheckpointThread {
 mod tests {
     use super::*;
     use crossbeam::channel::bounded;
-
-    #[test]
-    fn a_checkpoint_of_a_newer_program_stops_the_start_and_is_no_damage() {
-        use crema_shard::group::{durable::Start, transfer::Point};
-        let dir = tempfile::tempdir().unwrap();
-        let point = Point { index: 9, term: 2, members: Default::default() };
-        let recover_with = |id: u64, snapshot_version: u8| {
-            let mut checkpoint = CheckpointWriter::create(dir.path(), id, point.index).unwrap();
-            checkpoint.chunk(&postcard::to_stdvec(&point).unwrap()).unwrap();
-            checkpoint.chunk(&[snapshot_version; 20]).unwrap();
-            checkpoint.finish().unwrap();
-            let (shard, start) = (crema_core::ShardId(0), Start::At(point.clone()));
-            let meta = GroupRecord { shard, id: crema_core::ReplicaId(id), start }.encode().to_vec();
-            let (hard, entries) = Default::default();
-            recover(dir.path(), RecoveredReplica { id, meta, hard, compacted_to: 9, entries, retired: None })
-        };
-        let known = crema_core::log::snapshot::SNAPSHOT_VERSION;
-        assert!(recover_with(1, known).unwrap().damage.is_some());
-        assert!(recover_with(2, known + 1).unwrap_err().ends_with("run that version"));
-    }
 
     #[test]
     fn a_stuck_disk_stops_the_node_and_no_later_batch_becomes_durable() {

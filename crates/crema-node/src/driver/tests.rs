@@ -636,7 +636,7 @@ fn real_node(node: u64, members: &[u64]) -> RealNode {
         uuid: None,
         generation: 0,
     };
-    let host = NodeHost::start(host, Vec::new(), None).unwrap();
+    let host = NodeHost::start(host, None, None).unwrap();
     let (handle, outputs) =
         Driver::start(core.clone(), host, peers.clone(), channel, None, None, (memory(), engine(), 0)).unwrap();
     RealNode { peers, handle, outputs }

@@ -1,9 +1,11 @@
 //! Decides when the node compacts its keys, and runs the steps. See `docs/design/memory.md`.
 
 use crate::driver::client::Client;
+use crate::driver::data_on_disk::BeforeRead;
 use crate::node::memory::{BURST_BYTES, CHECK_INTERVAL};
 use crate::resident::{self, BASE, CLAIMS};
 use crate::resp::FrontConfig;
+use crema_core::StateMachine;
 use crema_core::store::CompactionPass;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -44,8 +46,13 @@ impl Measure {
     fn now(client: &Client, front: &FrontConfig) -> Option<Measure> {
         let data = client.view().data_bytes();
         let others = front.client_memory.used() + front.lua_bytes.load(Relaxed) as u64 + BASE;
+        Measure::of(data, others, front.node_memory())
+    }
+
+    /// `limit` is 0 without one.
+    fn of(data: u64, others: u64, limit: u64) -> Option<Measure> {
         let waste = resident::bytes()?.saturating_sub(data + others);
-        let scale = Some(front.node_memory()).filter(|limit| *limit > 0).unwrap_or(data.max(LEAST_SCALE));
+        let scale = if limit > 0 { limit } else { data.max(LEAST_SCALE) };
         // A claim needs the memory of the keys that were evicted for it.
         let is_claimed = CLAIMS.recent() > scale / 6;
         Some(Measure { data, waste, scale: if is_claimed { scale / 3 } else { scale }, is_tight: is_tight() })
@@ -84,6 +91,10 @@ struct Left {
 }
 
 impl Left {
+    fn new() -> Left {
+        Left { data: 0, waste: 0, ended: Instant::now(), took: Duration::ZERO }
+    }
+
     fn is_due(&mut self, measure: Measure, now: Instant) -> bool {
         self.waste = self.waste.min(measure.waste);
         let has_grown = measure.waste > self.waste + measure.scale / 16;
@@ -94,7 +105,7 @@ impl Left {
 
 /// Must run on the core thread. It ends if the system does not report resident memory.
 pub(super) async fn compact_when_wasteful(client: Client, front: Arc<FrontConfig>) -> Option<()> {
-    let mut left = Left { data: 0, waste: 0, ended: Instant::now(), took: Duration::ZERO };
+    let mut left = Left::new();
     let mut returned = Instant::now();
     loop {
         next_check().await;
@@ -142,6 +153,32 @@ async fn compact(client: &Client, front: &FrontConfig) {
             turn_ends = Instant::now() + turn();
         }
     }
+}
+
+/// A restart repeats the writes that have left holes, so it must repeat the compactions. No client waits for them.
+pub(super) fn during_restart(limit: u64) -> BeforeRead {
+    let (mut left, mut checked) = (Left::new(), Instant::now());
+    Box::new(move |states| {
+        if checked.elapsed() >= SHORT_INTERVAL {
+            compact_if_due(&Vec::from_iter(states), limit, &mut left);
+            checked = Instant::now();
+        }
+    })
+}
+
+fn compact_if_due(states: &[&StateMachine], limit: u64, left: &mut Left) -> Option<()> {
+    let (data, began) = (states.iter().map(|state| state.bytes()).sum(), Instant::now());
+    return_free_pages();
+    if left.is_due(Measure::of(data, BASE, limit)?, began) {
+        for mut pass in CompactionPass::all() {
+            states.iter().for_each(|state| while pass.step(state.table()) {});
+            drop(pass);
+            return_free_pages();
+        }
+        let waste = Measure::of(data, BASE, limit)?.waste;
+        *left = Left { data, waste, ended: Instant::now(), took: began.elapsed() };
+    }
+    Some(())
 }
 
 /// mimalloc returns free pages to the system only when it frees another one. These bytes never become resident.

@@ -67,8 +67,7 @@ pub(super) async fn start(config: NodeConfig) -> Result<Inner, StartError> {
     let host_config = stored.host_config(&config, addrs.clone())?;
     let process = Process { incarnation: host_config.incarnation, boot: host_config.boot };
     let was_in_cluster = host_config.uuid.is_some();
-    let recovered = stored.storage.as_mut().map(|storage| std::mem::take(&mut storage.recovered)).unwrap_or_default();
-    let host = NodeHost::start(host_config, recovered, config.record.clone()).map_err(StartError::Failed)?;
+    let (thread, host) = stored.start_host(&config, host_config).await?;
 
     let sentinel = advertised_of(&sockets.clients.sentinel, &config);
     let membership = start_gossip(&config, process.incarnation, &addrs, sentinel, certificates.security.clone());
@@ -76,7 +75,7 @@ pub(super) async fn start(config: NodeConfig) -> Result<Inner, StartError> {
     addresses.extend(membership.as_ref().map(|membership| ("gossip_addr", membership.gossip().addr())));
 
     let peers = peers_config(&config, process, &addrs, &certificates);
-    let (core, outputs) = Core::start(&config, &certificates, host, (peers, sockets.raft), stored)?;
+    let (core, outputs) = Core::start(&config, &certificates, (thread, host), (peers, sockets.raft), stored)?;
     let mut servers = core.serve(sockets.clients)?;
     let watch = Arc::new(core.watch(&config, process.incarnation, &addrs, membership, &certificates));
     let admin = sockets.http.map(|bound| core.serve_http(bound, &config, &watch, &certificates, &mut servers));
@@ -158,6 +157,22 @@ impl Stored {
         Ok(Stored { storage, state_dir })
     }
 
+    /// Restarts on the core thread, because the allocator reuses freed memory only in the thread that has allocated it.
+    async fn start_host(
+        &mut self,
+        config: &NodeConfig,
+        host: HostConfig,
+    ) -> Result<(CoreThread, NodeHost), StartError> {
+        let thread = CoreThread::start().map_err(failed("cannot start the core thread"))?;
+        let (mut on_disk, record) = (self.storage.as_mut().and_then(Opened::take_stored), config.record.clone());
+        if let Some(on_disk) = on_disk.as_mut().filter(|_| config.bound_resident) {
+            on_disk.before_read = Some(super::compaction::during_restart(config.memory.max_memory));
+        }
+        let started = thread.handle().spawn(async { NodeHost::start(host, on_disk, record) }).await;
+        let host = started.map_err(failed("cannot read the data directory"))?.map_err(StartError::Failed)?;
+        Ok((thread, host))
+    }
+
     fn host_config(&self, config: &NodeConfig, addrs: NodeAddrs) -> Result<HostConfig, StartError> {
         let identity = self.storage.as_ref().map(Opened::identity).or(self.state_dir.as_ref().map(DataDir::identity));
         Ok(HostConfig {
@@ -192,13 +207,12 @@ impl Core {
     fn start(
         config: &NodeConfig,
         certificates: &Certificates,
-        host: NodeHost,
+        (thread, host): (CoreThread, NodeHost),
         (peers_config, raft): (PeersConfig, Bound),
         stored: Stored,
     ) -> Result<(Core, CoreOutputs), StartError> {
         let inputs = crate::driver::input_channel();
         let listener = raft.listener.into_std().map_err(failed("raft_addr"))?;
-        let thread = CoreThread::start().map_err(failed("cannot start the core thread"))?;
         let peers = {
             let _core = thread.handle().enter();
             Peers::start(peers_config, listener, inputs.0.clone()).map_err(failed("cannot start peer connections"))?

@@ -5,7 +5,7 @@
 //!   snapshot from a leader -------> pieces, acknowledged once written ------> durable: it may be installed
 //! ```
 
-use super::durable::{GroupRecord, Start};
+use super::durable::{GroupRecord, Recovered, Start};
 use super::log_store::BOOTSTRAP_INDEX;
 use super::machine::Machine;
 use super::raft_node::RaftNode;
@@ -67,6 +67,8 @@ struct Files {
     start: u64,
     /// See [`Start::Born`].
     parent: Option<ShardId>,
+    /// The commit index that the restart has found. Raft knows a lower one until the log is read.
+    recovered_commit: u64,
 }
 
 impl Files {
@@ -116,12 +118,18 @@ impl Disk {
         });
     }
 
-    pub(super) fn recover(&mut self, state: &AppliedState, record: &GroupRecord, log_bytes: u64) {
+    pub(super) fn recover(&mut self, state: &AppliedState, stored: &Recovered) {
         if let Some(disk) = &mut self.0 {
-            disk.start = record.begins_at().index;
-            disk.parent = if let Start::Born(_, parent) = record.start { Some(parent) } else { None };
-            disk.log_bytes = log_bytes;
+            (disk.start, disk.recovered_commit) = (stored.record.begins_at().index, stored.commit);
+            disk.parent = if let Start::Born(_, parent) = stored.record.start { Some(parent) } else { None };
             disk.state_bytes = state.machine.data().map_or(0, |data| data.bytes());
+        }
+    }
+
+    /// These entries are in the log since the last checkpoint.
+    pub(crate) fn count_entries(&mut self, entries: &[Entry]) {
+        if let Some(disk) = &mut self.0 {
+            disk.log_bytes += entries.iter().map(|e| (e.data.len() + 64) as u64).sum::<u64>();
         }
     }
 
@@ -215,7 +223,6 @@ impl Disk {
             disk.checkpoint = None;
             GroupRecord { shard: raft.shard, id: raft.id, start }.encode()
         });
-        disk.log_bytes += entries.iter().map(|e| (e.data.len() + 64) as u64).sum::<u64>();
         out.host.writes.push(LogWrite {
             replica: raft.id,
             clear: installed.is_some(),
@@ -234,6 +241,7 @@ impl Disk {
         if installed.is_some() {
             disk.remove_superseded(out);
         }
+        self.count_entries(entries);
     }
 
     /// The commit of a change of members must be durable before anything relies on it. Otherwise the group might wait
@@ -241,14 +249,15 @@ impl Disk {
     pub(super) fn write_members(&mut self, raft: &RaftNode, index: u64, out: &mut Effects) {
         let Some(disk) = &mut self.0 else { return };
         disk.members_at = Some(index);
-        Self::write_commit(raft, out);
+        self.write_commit(raft, out);
         out.host.members_written.push((raft.shard, index));
     }
 
     /// Makes the commit of the applied entries durable. Later ones may be committed, but not written yet.
-    pub(crate) fn write_commit(raft: &RaftNode, out: &mut Effects) {
+    pub(crate) fn write_commit(&self, raft: &RaftNode, out: &mut Effects) {
+        let Some(disk) = &self.0 else { return };
         let (hard, log) = (raft.raw.raft.hard_state(), &raft.raw.raft.raft_log);
-        let hard = Some(HardState { commit: hard.commit.min(log.persisted), ..hard });
+        let hard = Some(HardState { commit: hard.commit.min(log.persisted).max(disk.recovered_commit), ..hard });
         out.host.writes.push(LogWrite { replica: raft.id, hard, ..LogWrite::default() });
     }
 

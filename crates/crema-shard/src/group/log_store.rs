@@ -55,14 +55,12 @@ impl MemLog {
     pub fn recreated(index: u64, term: u64, voter: u64) -> Self {
         let hard = HardState { term, commit: index, ..HardState::default() };
         let conf = ConfState { voters: vec![voter], ..ConfState::default() };
-        MemLog::recovered(index, term, conf, hard, Vec::new())
+        MemLog::recovered(index, term, conf, hard)
     }
 
-    /// A log restored from disk: a state at (`index`, `term`), and the entries after it.
-    pub fn recovered(index: u64, term: u64, conf: ConfState, hard: HardState, entries: Vec<Entry>) -> Self {
-        let mut log = MemLog { truncated: index, truncated_term: term, conf, hard, ..MemLog::empty() };
-        log.append(entries);
-        log
+    /// An empty log after a state at (`index`, `term`).
+    pub fn recovered(index: u64, term: u64, conf: ConfState, hard: HardState) -> Self {
+        MemLog { truncated: index, truncated_term: term, conf, hard, ..MemLog::empty() }
     }
 
     /// The log of an empty replica.
@@ -141,6 +139,12 @@ impl MemLog {
     pub fn bytes_behind(&self, index: u64) -> usize {
         let skip = index.saturating_sub(self.truncated) as usize;
         self.offsets.back().zip(self.offsets.get(skip)).map_or(0, |(end, start)| (end - start) as usize)
+    }
+
+    /// The lowest index after which the entries have at most so many bytes.
+    pub fn start_of_last(&self, bytes: usize) -> u64 {
+        let from = self.offsets.back().map_or(0, |end| end.saturating_sub(bytes as u64));
+        self.truncated + self.offsets.partition_point(|offset| *offset < from) as u64
     }
 
     /// Appends entries, after dropping a conflicting tail (raft-rs issue 428). The hard state of the same Ready must
@@ -307,6 +311,15 @@ mod tests {
         log.compact(100);
         assert_eq!((log.last(), log.bytes()), (9, 0));
         assert_eq!(log.term(9).unwrap(), 9);
+    }
+
+    #[test]
+    fn the_end_of_the_log_is_found_by_its_size() {
+        let mut log = MemLog::bootstrapped(vec![1]);
+        log.append((2..=9).map(|i| entry(i, 1)).collect());
+        log.compact(3);
+        let one = ENTRY_OVERHEAD + 10;
+        assert_eq!([0, one - 1, one, 2 * one + 1, usize::MAX].map(|bytes| log.start_of_last(bytes)), [9, 9, 8, 7, 3]);
     }
 
     #[test]

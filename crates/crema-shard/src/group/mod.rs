@@ -74,9 +74,9 @@ use crema_core::task::Runner;
 use crema_core::{
     Epoch, LogIndex, LogTime, LogVersion, MonoTime, NodeId, Now, Published, ReplicaId, ShardId, StateMachine, Term,
 };
-use durable::GroupRecord;
+use durable::Recovered;
 use log_store::{BOOTSTRAP_INDEX, MemLog};
-use raft::eraftpb::{Entry, HardState};
+use raft::eraftpb::HardState;
 use snapshot_receiver::NeedsLog;
 use std::sync::Arc;
 use transfer::{Outgoing, Point};
@@ -194,32 +194,16 @@ impl Group {
         Ok(group)
     }
 
-    /// Restores a member from disk. It votes only after every promise from before the restart has ended.
-    pub fn recovered(
-        init: GroupInit,
-        record: &GroupRecord,
-        hard: HardState,
-        entries: Vec<Entry>,
-        now: Now,
-    ) -> Result<Group, raft::Error> {
-        let start = record.begins_at();
-        let last = entries.last().map_or(start.index, |e| e.index);
-        let term = hard.term.max(start.term).max(entries.last().map_or(0, |e| e.term));
-        // The commit index is written with later entries, so it may be older than the checkpoint.
-        let hard = HardState {
-            term,
-            vote: if term == hard.term { hard.vote } else { 0 },
-            // A retired replica may have lost committed entries.
-            commit: hard.commit.clamp(start.index, last),
-            ..hard
-        };
-        let bytes = entries.iter().map(|e| e.data.len() as u64).sum();
-        let log = MemLog::recovered(start.index, start.term, start.members.to_raft(), hard, entries);
-
+    /// Restores a member from disk, with an empty log: the restart adds its entries. It votes only after
+    /// every promise from before the restart has ended.
+    pub fn recovered(init: GroupInit, stored: &Recovered, now: Now) -> Result<Group, raft::Error> {
+        let start = stored.record.begins_at();
+        let hard = HardState { term: stored.term, vote: stored.vote, commit: start.index, ..HardState::default() };
+        let log = MemLog::recovered(start.index, start.term, start.members.to_raft(), hard);
         let mut group = Group::new(init, log, (start.index, start.term), now)?;
         group.promise = lease::Promise::after_restart(now.mono, &group.raft.timing);
         group.state.clock.was_away();
-        group.disk.recover(&group.state, record, bytes);
+        group.disk.recover(&group.state, stored);
         Ok(group)
     }
 
@@ -263,7 +247,7 @@ impl Group {
         out: &mut Effects,
     ) -> Result<Group, raft::Error> {
         let hard = HardState { term: point.term, commit: point.index, ..HardState::default() };
-        let log = MemLog::recovered(point.index, point.term, point.members.to_raft(), hard.clone(), Vec::new());
+        let log = MemLog::recovered(point.index, point.term, point.members.to_raft(), hard.clone());
         let mut group =
             Group::new(GroupInit { members: point.members.clone(), ..init }, log, (point.index, point.term), now)?;
         group.state.continue_clock(clock, now);

@@ -414,6 +414,22 @@ impl RaftNode {
         self.raw.raft.raft_log.commit_to(index.0);
     }
 
+    /// During a restart: continues the log with entries from the disk, of which those up to `commit` are committed.
+    pub(crate) fn append_stored(&mut self, entries: Vec<Entry>, commit: u64) {
+        let log = &mut self.raw.raft.raft_log;
+        assert!(log.unstable.entries.is_empty(), "a restart takes no other entries");
+        assert!(entries.first().is_none_or(|first| first.index == log.store.last() + 1), "entries come in order");
+        log.store.append(entries);
+        (log.persisted, log.unstable.offset) = (log.store.last(), log.store.last() + 1);
+        log.commit_to(commit.min(log.persisted));
+    }
+
+    /// Drops applied entries, until the log has at most so many bytes. The last applied one stays, to detect forks.
+    pub(crate) fn keep_last(&mut self, bytes: usize) {
+        let to = self.raw.store().start_of_last(bytes).min(self.raw.raft.raft_log.applied.saturating_sub(1));
+        self.raw.mut_store().compact(to);
+    }
+
     pub(crate) fn entries_after(&self, index: LogIndex) -> Vec<Entry> {
         self.raw.raft.raft_log.entries(index.0 + 1, None, GetEntriesContext::empty(false)).unwrap_or_default()
     }

@@ -30,13 +30,13 @@ use crate::config::HostConfig;
 use crate::context::Context;
 use crate::control::{self, ControlPlane, NewTable, RecoveryStep};
 use crate::effect::{BadFrame, Note};
-use crate::group::Machine;
-use crate::group::durable::Recovered;
+use crate::group::durable::StoredData;
 use crate::input::{ClientRequest, ConnId, Input, TaskId};
 use crate::limits::WHOLE_SHARE;
 use crate::message::{Answer, Control, Ticket};
 use crate::replica::Replica;
 use crate::replicas::Replicas;
+use crate::replicas::restart::Restart;
 use crate::replicas::uses;
 use crate::shape::{Change, Objection};
 use crate::view::RoutingView;
@@ -98,21 +98,18 @@ impl Host {
         }
     }
 
-    /// A node that restarts with its data. Damage affects only the replicas concerned, see [`crate::group::durable`].
+    /// A node that restarts with its data. It applies its logs, which can take minutes. Damage affects only the
+    /// replicas concerned, see [`crate::group::durable`].
     ///
     /// # Errors
     /// The data cannot be used.
-    pub fn recovered(config: HostConfig, mut recovered: Vec<Recovered>, now: Now) -> Result<Host, String> {
-        for replica in &mut recovered {
-            // A copy has the name of its original until its next checkpoint.
-            if let Machine::Meta(table) = &mut replica.machine {
-                table.rename(&config.cluster);
-            }
-        }
+    pub fn recovered(config: HostConfig, disk: &mut dyn StoredData, now: Now) -> Result<Host, String> {
+        let recovered = disk.replicas()?;
         // A former member creates no cluster, even if it stopped before it stored the cluster's identity.
         let members = if recovered.is_empty() { config.initial_members.clone() } else { Vec::new() };
         let mut host = Host::new(HostConfig { initial_members: members, ..config }, now);
-        host.cx.replicas.recover(recovered, now, &mut host.cx.out)?;
+        let Context { replicas, config, out, .. } = &mut host.cx;
+        Restart::new(replicas, disk, &config.cluster, now, out).run(recovered)?;
         if let Some(state) = host.cx.replicas.meta_state() {
             state.refuses_program().map_or(Ok(()), Err)?;
             host.take_table(NewTable::of(state, false), now);

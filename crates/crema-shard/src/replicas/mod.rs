@@ -37,6 +37,7 @@ mod memory;
 mod offers;
 mod placement;
 mod reshaping;
+pub(crate) mod restart;
 pub(crate) mod uses;
 
 const EXPIRY_CHECK_PERIOD: Duration = Duration::from_secs(1);
@@ -72,6 +73,15 @@ pub struct ReplicaOptions {
     pub memory: MemoryOptions,
     /// Of the entries for an apply thread.
     pub least_lent_work: Option<usize>,
+}
+
+impl ReplicaOptions {
+    /// The most bytes of all logs in memory.
+    fn log_memory(&self) -> usize {
+        // An entry keeps the frame that it came in, which can be as large again.
+        let most = if self.memory.max_memory == 0 { u64::MAX } else { self.memory.max_memory / 16 };
+        self.max_log_bytes.min(usize::try_from(most).unwrap_or(usize::MAX))
+    }
 }
 
 struct Persisting {
@@ -128,6 +138,8 @@ pub struct Replicas {
     unsent_votes: offers::UnsentVotes,
     /// Whether the table must be applied again, because of a split or merge.
     is_delayed: bool,
+    /// Whether states and entries still come from the disk. See [`restart`].
+    is_restarting: bool,
 }
 
 impl Replicas {
@@ -164,6 +176,7 @@ impl Replicas {
             needy: BTreeMap::new(),
             unsent_votes: Default::default(),
             is_delayed: false,
+            is_restarting: false,
         }
     }
 

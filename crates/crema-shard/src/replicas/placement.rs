@@ -3,7 +3,6 @@
 use super::{Replicas, reshaping};
 use crate::cluster::table::{MetaMachine, MetaState, Recreated};
 use crate::effect::{Effects, LogWrite};
-use crate::group::durable::Recovered;
 use crate::group::{Disk, Group, GroupInit, Machine};
 use crate::members::{Member, Members};
 use crate::replica::Replica;
@@ -45,35 +44,6 @@ impl Replicas {
         Ok(())
     }
 
-    /// Restores replicas from disk.
-    pub fn recover(&mut self, recovered: Vec<Recovered>, now: Now, out: &mut Effects) -> Result<(), String> {
-        let groups = recovered.iter().filter(|r| !r.record.shard.is_meta()).map(|r| r.record.shard.0 + 1).max();
-        self.data.resize_with(groups.unwrap_or(0) as usize, || None);
-        self.shards = recovered.len().saturating_sub(1);
-        let mut recovered = recovered;
-        recovered.sort_by_key(|r| r.record.id);
-        for r in recovered {
-            let (shard, id) = (r.record.shard, r.record.id);
-            // The disk may also have the previous replica of a re-created group.
-            let before = self.take(shard).map(|old| old.on_disk());
-            self.delete_replicas(before.unwrap_or_default(), out);
-            let log_time = r.machine.data().map_or(LogTime(0), StateMachine::log_time);
-            if shard.is_meta() {
-                let last = r.entries.last().map_or(0, |e| e.index);
-                self.meta_log_end = last.max(r.record.begins_at().index);
-            }
-            let members = r.record.begins_at().members;
-            let init = GroupInit { members, log_time, ..self.init(shard, id, r.machine) };
-            let group = Group::recovered(init, &r.record, r.hard, r.entries, now);
-            let mut group = group.map_err(|e| format!("the replica of shard {shard} cannot be restored: {e}"))?;
-            if r.retired && !planted(Mutant::VoteAfterDamage) {
-                group.raft_mut().retire();
-            }
-            self.put(group)?;
-        }
-        Ok(())
-    }
-
     pub(super) fn blank(&self, state: &Arc<MetaState>, shard: ShardId, id: ReplicaId, applied: LogIndex) -> GroupInit {
         let log_time = LogTime(state.created_at.0);
         let machine = match state.shards.get(shard.0 as usize) {
@@ -88,11 +58,12 @@ impl Replicas {
 
     /// For each replica.
     pub(super) fn max_log_bytes(&self) -> usize {
-        let o = &self.options;
-        // An entry keeps the frame that it came in, which can be as large again.
-        let most = if o.memory.max_memory == 0 { u64::MAX } else { o.memory.max_memory / 16 };
-        let all = o.max_log_bytes.min(usize::try_from(most).unwrap_or(usize::MAX));
-        (all / (1 + self.shards)).max(MIN_LOG_BYTES.min(all))
+        self.log_share().max(MIN_LOG_BYTES.min(self.options.log_memory()))
+    }
+
+    /// For each replica, if all keep entries at the same time.
+    pub(super) fn log_share(&self) -> usize {
+        self.options.log_memory() / (1 + self.shards)
     }
 
     pub(super) fn init(&self, shard: ShardId, id: ReplicaId, machine: Machine) -> GroupInit {

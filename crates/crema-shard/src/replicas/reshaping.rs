@@ -184,8 +184,11 @@ impl Replicas {
     fn hand_over(&mut self, merge_target: ShardId, merge: Merge, now: Now, out: &mut Effects) -> bool {
         let gets_state = self.gets_state(merge.right);
         let handover = self.with(merge.right, out, |right, out| right.give_state(&merge, gets_state, out));
-        let goes_on = matches!(handover, Some(Handover::State(_) | Handover::Never) | None);
-        match handover.unwrap_or(Handover::Never) {
+        let handover = handover.unwrap_or(Handover::Never);
+        let goes_on = matches!(handover, Handover::State(_) | Handover::Never);
+        match handover {
+            // The missing entries or checkpoint may still be on the disk.
+            Handover::Never if self.is_restarting => return false,
             Handover::State(state) => {
                 self.input(merge_target, out, |left, out| left.supply(Supply::State(state), now, out))
             }

@@ -8,7 +8,7 @@
 use crate::cluster::table::{Divided, InitialMembers, Intent, MetaState};
 use crate::effect::Effects;
 use crate::group::transfer::Point;
-use crate::group::{AppliedState, Disk, Group, GroupClock, GroupInit, RaftNode};
+use crate::group::{AppliedState, Group, GroupClock, GroupInit, RaftNode};
 use crate::leader::Leader;
 use crate::members::Members;
 use crate::txn::Participant;
@@ -96,7 +96,7 @@ impl Children {
         }
         if group.disk().is_durable() {
             // A restart must reach the split without other nodes, because the child depends on it.
-            Disk::write_commit(group.raft(), out);
+            group.disk().write_commit(group.raft(), out);
             self.is_one_unsaved = true;
         }
     }

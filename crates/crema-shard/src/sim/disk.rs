@@ -9,8 +9,7 @@
 
 use super::observer::raft_body;
 use super::rng::Rng;
-use crate::group::Machine;
-use crate::group::durable::{GroupRecord, Recovered};
+use crate::group::durable::{DataInMemory, GroupRecord, Recovered};
 use crate::message::{Body, decode_envelopes};
 use crate::{CheckpointWrite, LogWrite, PersistBatch};
 use bytes::Bytes;
@@ -71,9 +70,11 @@ pub enum Damage {
     End,
 }
 
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(super) struct Found {
-    pub(super) replicas: Vec<Recovered>,
+    pub(super) data: DataInMemory,
+    /// The damaged replicas, with the reasons.
+    pub(super) damage: Vec<(ShardId, String)>,
     /// The end of the log is damaged, so the incarnation ends.
     pub(super) end_lost: bool,
 }
@@ -362,7 +363,7 @@ impl Disk {
             }
             _ => {}
         }
-        let mut all = Vec::new();
+        let mut found = Found { end_lost: rot == Some(Rot::End), ..Found::default() };
         for (id, log) in &self.logs {
             let Some(record) = &log.record else { continue };
             let record = GroupRecord::decode(record).map_err(|e| e.to_string())?;
@@ -384,22 +385,46 @@ impl Disk {
                 Some(bad) if bad == i => Err("a checksum does not fit".to_owned()),
                 _ => Ok(chunk),
             });
-            let entries = log.entries.values().cloned().collect();
-            let lost = log.retired.then(|| "a part of the log is lost".to_owned());
-            let recovered = Recovered::new(record, log.hard.clone(), entries, chunks, lost);
-            // A child has no state of its own before its first checkpoint.
-            let missing = matches!(recovered.machine, Machine::Missing(_)) && recovered.record.point().is_some();
-            match rotten {
-                Some(chunk) if !missing => {
+            let state = match (record.read_state(chunks), rotten) {
+                (Ok(state), None) => state,
+                (Err(why), Some(_)) => {
+                    found.damage.push((shard, why));
+                    record.missing_state()
+                }
+                (Ok(_), Some(chunk)) => {
                     return Err(format!("{shard:?}: a flipped bit in chunk {chunk} of a state was not found"));
                 }
-                None if missing || recovered.retired != log.retired => {
-                    return Err(format!("{shard:?}: {:?}", recovered.damage));
-                }
-                _ => all.push(recovered),
+                (Err(why), None) => return Err(format!("{shard:?}: {why}")),
+            };
+            let terms = log.entries.values().map(|entry| (entry.index..=entry.index, entry.term));
+            let lost = log.retired.then(|| "a part of the log is lost".to_owned());
+            let recovered = Recovered::new(record, &log.hard, terms, lost);
+            if recovered.retired.is_some() != log.retired {
+                return Err(format!("{shard:?}: {:?}", recovered.retired));
+            }
+            found.damage.extend(recovered.retired.clone().map(|why| (shard, why)));
+            found.data.states.insert(*id, state);
+            found.data.replicas.push(recovered);
+        }
+        found.data.entries = self.mixed_entries();
+        Ok(found)
+    }
+
+    /// The entries of all replicas in small batches. Their order has nothing to do with that of the writes, because a
+    /// restart must cope with any order.
+    fn mixed_entries(&self) -> VecDeque<(ReplicaId, Vec<Entry>)> {
+        let mut rng = Rng::new(self.logs.values().map(|log| log.hard.commit).fold(0, u64::wrapping_add));
+        let mut unread = Vec::from_iter(self.logs.iter().map(|(id, log)| (*id, log.entries.values())));
+        let mut batches = VecDeque::new();
+        while !unread.is_empty() {
+            let chosen = rng.below(unread.len() as u64) as usize;
+            let (id, entries) = &mut unread[chosen];
+            match Vec::from_iter(entries.take(rng.range(1, 16) as usize).cloned()) {
+                batch if batch.is_empty() => _ = unread.swap_remove(chosen),
+                batch => batches.push_back((*id, batch)),
             }
         }
-        Ok(Found { replicas: all, end_lost: rot == Some(Rot::End) })
+        batches
     }
 }
 

@@ -25,17 +25,15 @@ impl World {
         let bits = (self.rng.next_u64(), self.rng.next_u64());
         let new = Incarnation(u128::from(bits.0) << 64 | u128::from(bits.1 & !0xffff) | self.last_incarnation);
         let disk = &mut self.nodes.get_mut(&id).expect("a known node").disk;
-        let Found { replicas: recovered, end_lost } = match disk.as_mut().map(Disk::recover).transpose() {
+        let Found { mut data, damage, end_lost } = match disk.as_mut().map(Disk::recover).transpose() {
             Ok(found) => found.unwrap_or_default(),
             Err(why) => {
                 self.violations.push(format!("{id:?} cannot be recovered: {why}"));
                 return;
             }
         };
-        for r in &recovered {
-            if let Some(why) = &r.damage {
-                self.trace.note(self.now, format!("{:?} of {id:?} is damaged: {why}", r.record.shard));
-            }
+        for (shard, why) in damage {
+            self.trace.note(self.now, format!("{shard:?} of {id:?} is damaged: {why}"));
         }
         let cluster = self.nodes[&id].cluster;
         let same_incarnation = !end_lost && self.nodes[&id].disk.as_ref().is_some_and(Disk::is_used);
@@ -82,8 +80,8 @@ impl World {
         n.last_persist = 0;
         n.last_state = 0;
         n.paused_since = None;
-        let back = recovered.len();
-        match Host::recovered(config, recovered, n.clock.now(at)) {
+        let back = data.replicas.len();
+        match Host::recovered(config, &mut data, n.clock.now(at)) {
             Ok(host) => n.host = Some(Box::new(host)),
             Err(why) => return self.violations.push(format!("{id:?}: {why}")),
         }

@@ -116,14 +116,14 @@ spec:
             - name: http
               containerPort: 8080
               protocol: TCP
-          # HTTP starts after the log was read from disk. This may take up to five minutes.
+          # HTTP starts after the log was read from disk and applied. This may take up to an hour.
           startupProbe:
             httpGet:
               path: /livez
               port: http
             periodSeconds: 2
             timeoutSeconds: 2
-            failureThreshold: 150
+            failureThreshold: 1800
             terminationGracePeriodSeconds: 60
           # Checks only the process, because a restart does not repair the network or other nodes.
           livenessProbe:

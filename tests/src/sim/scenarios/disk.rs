@@ -50,6 +50,24 @@ fn an_outage_of_all_nodes_loses_no_acknowledged_write() {
 }
 
 #[test]
+fn a_restart_keeps_only_the_end_of_a_long_log_in_memory() {
+    let options = Options { durable: 1_000, checkpoint_log_bytes: 1 << 30, max_log_bytes: 8_000, ..Options::default() };
+    let mut s = Scenario::with_options(options, |_| {});
+    fill(&mut s, 0..300);
+    let [node, _] = s.others(s.leader());
+    s.world.kill(node);
+    s.world.start(node);
+    let restarted = s.replica(node).expect("it has started");
+    let (applied, kept) = (restarted.applied().0, restarted.group().raft().log_entries());
+    assert!(applied > 290 && kept < 50, "{applied} entries are applied, and {kept} in memory");
+    outage(&mut s);
+    for i in 0..300 {
+        s.expect(node, &format!("key{i}"), Command::Get, bulk(&format!("value {i}")));
+    }
+    s.wait(3_000, "equal states", equal);
+}
+
+#[test]
 fn a_write_is_not_acknowledged_before_it_is_durable() {
     let mut s = durable();
     fill(&mut s, 0..10);

@@ -189,7 +189,7 @@ fn damage_in_a_running_log_is_reported_once_and_never_copied() {
     for trial in 0..100 {
         let dir = scratch();
         LogEngine::create(dir.path()).unwrap();
-        let (mut engine, _) = LogEngine::open(dir.path(), MANY_COPIES).unwrap();
+        let (mut engine, _) = open_whole(dir.path(), MANY_COPIES).unwrap();
         let mut model = Model::default();
         let damaged_at = 20 + rng.below(60);
         for step in 0..damaged_at + 60 {
@@ -208,7 +208,7 @@ fn damage_in_a_running_log_is_reported_once_and_never_copied() {
         }
         drop(engine);
         // An area that holds the newest state of a replica makes the log unreadable as a whole.
-        let Ok((mut engine, replicas)) = LogEngine::open(dir.path(), MANY_COPIES) else {
+        let Ok((mut engine, replicas)) = open_whole(dir.path(), MANY_COPIES) else {
             refused += 1;
             continue;
         };
@@ -258,7 +258,7 @@ fn an_unsynced_write_torn_by_a_power_failure_is_cut_off() {
     let options = LogOptions { segment_bytes: 1 << 20, spare_bytes: 4 << 20 };
     let dir = scratch();
     LogEngine::create(dir.path()).unwrap();
-    let (mut engine, _) = LogEngine::open(dir.path(), options).unwrap();
+    let (mut engine, _) = open_whole(dir.path(), options).unwrap();
     let write = |replica, from: u64| LogWrite {
         replica,
         entries: (from..from + 3).map(|i| entry(i, 1, 3000)).collect(),
@@ -280,7 +280,7 @@ fn an_unsynced_write_torn_by_a_power_failure_is_cut_off() {
         if !exact {
             fs::write(copy.path().join("synced"), &marker).unwrap();
         }
-        let (engine, replicas) = LogEngine::open(copy.path(), options).unwrap();
+        let (engine, replicas) = open_whole(copy.path(), options).unwrap();
         drop(engine);
         let found: Vec<_> = replicas.iter().map(|r| (r.last_index(), r.retired.is_some())).collect();
         let expected = |r| match (exact, r) {
@@ -289,7 +289,7 @@ fn an_unsynced_write_torn_by_a_power_failure_is_cut_off() {
             (false, _) => (3, false),
         };
         assert_eq!(found, (1..=8).map(expected).collect::<Vec<_>>(), "exact: {exact}");
-        assert_eq!(LogEngine::open(copy.path(), options).unwrap().1, replicas, "same result at the next opening");
+        assert_eq!(open_whole(copy.path(), options).unwrap().1, replicas, "same result at the next opening");
     }
 }
 
