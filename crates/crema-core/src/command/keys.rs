@@ -6,7 +6,7 @@ use crate::operation::dump::{Dump, Restore};
 use crate::operation::expiry::{SetExpire, Timing};
 use crate::operation::inspect::{ExpireTime, IdleTime, Inspect, Property, Touch};
 use crate::operation::keys::*;
-use crate::operation::rdb::{MALFORMED, checked, declared_len, decode, types};
+use crate::operation::rdb::{self, MALFORMED, declared_len, decode, types};
 use crate::operation::rename::{CopyKey, Rename, RenameMode};
 use crate::syntax::{access::*, *};
 use crate::time::WallTime;
@@ -179,10 +179,13 @@ pub(super) fn restore<'a>(call: &Command<'a>) -> Parsing<'a> {
         ttl if absolute => SetExpire::At(WallTime(ttl)),
         ttl => SetExpire::After(ttl),
     };
-    let payload = checked(args.get(3)).ok_or("DUMP payload version or checksum are wrong")?;
+    let (flavour, payload) = rdb::open(args.get(3)).ok_or("DUMP payload version or checksum are wrong")?;
     let restore = Restore { key, payload, expire, replace };
     // To check a collection is to build it, so only the replicas do that.
     match restore.payload {
+        [code, ..] if !flavour.has_type(*code) => {
+            Err(format!("Bad data format: Crema does not know the type {code}. Copy the value with commands").into())
+        }
         [types::STRING, string @ ..] if declared_len(string) > Some(call.max_value_bytes()) => Err(too_long()),
         // A short payload could expand to much memory here.
         [types::STRING, string @ ..] if declared_len(string) > Some(PLAIN_VALUE_BYTES) => one(restore),

@@ -5,7 +5,9 @@
 //! | type | 0 for a string. `collections/payload/` has the other types. |
 //! | body | for a string: its length and bytes, a number, or compressed bytes |
 //! | version | `u16`, little-endian |
-//! | checksum | CRC-64 of all before it, little-endian |
+//! | checksum | CRC-64 of all before it, little-endian. 0 if the server has not computed it. |
+//!
+//! Servers add types, and keep the meaning of the old ones. So Crema accepts each version, and refuses unknown types.
 
 pub mod file;
 pub mod types;
@@ -14,7 +16,6 @@ use crate::collection::Text;
 use crate::limits::{MAX_VALUE_BYTES, PLAIN_VALUE_BYTES};
 use crate::syntax::Refused;
 use std::borrow::Cow;
-use std::ops::RangeInclusive;
 use types::*;
 
 /// That of Redis 7.0.
@@ -24,29 +25,26 @@ const STREAM_7_2_VERSION: u16 = 11;
 /// That of Redis 7.4, the first with lifetimes of fields.
 const EXPIRING_HASH_VERSION: u16 = 12;
 /// That of Redis 8.8.
-pub const NEWEST_VERSION: u16 = 14;
-/// Those of Valkey 9. Its types above [`VALKEY_EXPIRING_HASH`] differ from those of Redis.
-pub const VALKEY_VERSIONS: RangeInclusive<u16> = 80..=81;
+const STREAM_8_8_VERSION: u16 = 14;
+/// That of Valkey 9.0. Redis uses only lower ones.
+const VALKEY_VERSION: u16 = 80;
 /// Three bytes of LZF give at most 264.
 const MOST_EXPANSION: usize = 88;
 pub(crate) const MALFORMED: Refused = Refused::new("Bad data format");
 pub(super) const TAIL_BYTES: usize = 10;
 
-/// The payload without its end, if that is valid.
-pub fn checked(payload: &[u8]) -> Option<&[u8]> {
+/// The server that has written a payload, and the payload without its end. `None` if the checksum is wrong.
+pub fn open(payload: &[u8]) -> Option<(file::Flavour, &[u8])> {
     let (body, tail) = payload.split_at_checked(payload.len().checked_sub(TAIL_BYTES)?)?;
     let (version, sum) = tail.split_first_chunk()?;
     let covered = &payload[..body.len() + version.len()];
-    let is_known = has_type(u16::from_le_bytes(*version), body.first().copied().unwrap_or(STRING));
-    (is_known && sum == crc64(0, covered).to_le_bytes()).then_some(body)
+    let is_intact = sum == [0; 8] || sum == crc64(0, covered).to_le_bytes();
+    is_intact.then_some((file::Flavour::of_version(u16::from_le_bytes(*version)), body))
 }
 
-/// Whether Crema knows this version, and the number of the type has there the meaning of [`types`].
-pub fn has_type(version: u16, code: u8) -> bool {
-    match VALKEY_VERSIONS.contains(&version) {
-        true => code <= VALKEY_EXPIRING_HASH || code == LIBRARY,
-        false => version <= NEWEST_VERSION && code != VALKEY_EXPIRING_HASH,
-    }
+/// The same without the server.
+pub fn checked(payload: &[u8]) -> Option<&[u8]> {
+    open(payload).map(|(_, body)| body)
 }
 
 /// The body for a string.
@@ -107,8 +105,8 @@ pub fn finish(mut out: Vec<u8>) -> Vec<u8> {
     let version = match out.first().copied() {
         Some(STREAM_7_2) => STREAM_7_2_VERSION,
         Some(EXPIRING_HASH | EXPIRING_HASH_LISTPACK) => EXPIRING_HASH_VERSION,
-        Some(STREAM_8_6 | STREAM_8_8) => NEWEST_VERSION,
-        Some(VALKEY_EXPIRING_HASH) => *VALKEY_VERSIONS.start(),
+        Some(STREAM_8_6 | STREAM_8_8) => STREAM_8_8_VERSION,
+        Some(VALKEY_EXPIRING_HASH) => VALKEY_VERSION,
         _ => WRITTEN_VERSION,
     };
     out.extend_from_slice(&version.to_le_bytes());
@@ -240,14 +238,20 @@ mod tests {
     }
 
     #[test]
-    fn the_version_decides_what_a_type_above_21_means() {
+    fn the_version_decides_only_what_a_type_above_21_means() {
         let accepts = |code, version: u16| {
             let covered = [&[code][..], &version.to_le_bytes()].concat();
-            checked(&[&covered[..], &crc64(0, &covered).to_le_bytes()].concat()).is_some()
+            open(&[&covered[..], &crc64(0, &covered).to_le_bytes()].concat()).unwrap().0.has_type(code)
         };
-        assert!(accepts(HASH, 80) && accepts(VALKEY_EXPIRING_HASH, 80) && accepts(LIBRARY, 80));
-        assert!(!accepts(EXPIRING_HASH, 80) && !accepts(VALKEY_EXPIRING_HASH, 12));
-        assert!(!accepts(HASH, 15) && !accepts(HASH, 82));
+        assert!([1, 14, 15, 79, 80, 82, u16::MAX].into_iter().all(|version| accepts(HASH, version)));
+        assert!(accepts(VALKEY_EXPIRING_HASH, 80) && accepts(VALKEY_EXPIRING_HASH, 82) && accepts(EXPIRING_HASH, 17));
+        assert!(!accepts(EXPIRING_HASH, 80) && !accepts(VALKEY_EXPIRING_HASH, 12) && !accepts(33, 15));
+    }
+
+    #[test]
+    fn a_checksum_of_zero_is_not_compared() {
+        assert_eq!(checked(b"\0\x01a\x0f\0\0\0\0\0\0\0\0\0"), Some(&b"\0\x01a"[..]));
+        assert_eq!(checked(b"\0\x01a\x0f\0\0\0\0\0\0\0\0\x01"), None);
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! Reads an RDB file of Redis 2 to 8, or of Valkey 9, as a stream.
+//! Reads an RDB file of Redis or Valkey as a stream. It accepts each version, until a record has an unknown type.
 //!
 //! It only finds the end of each value. The value's bytes are the body of a payload for RESTORE, so `crema-core` has the
 //! only code that understands them.
@@ -6,15 +6,19 @@
 use super::input::{Input, invalid, shown};
 use super::unfit::Unfit;
 use crema_core::limits::{DATABASES, MAX_KEY_BYTES};
-use crema_core::operation::rdb::file::{AUXILIARY, END, EXPIRY_MS, SCRIPT_FIELD, SELECT, TOKEN_FIELD, USER_FIELD};
+use crema_core::operation::rdb::file::{
+    AUXILIARY, END, EXPIRY_MS, Flavour, SCRIPT_FIELD, SELECT, TOKEN_FIELD, USER_FIELD,
+};
 use crema_core::operation::rdb::types::*;
-use crema_core::operation::rdb::{NEWEST_VERSION, VALKEY_VERSIONS, has_type, put_length, take_string};
+use crema_core::operation::rdb::{put_length, take_string};
 use std::io::{self, BufRead};
 
 // What can stand in the place of a type.
 const MODULE_VALUE: u8 = 7;
 /// [`EXPIRING_HASH`] and [`EXPIRING_HASH_LISTPACK`], as release candidates of Redis 7.4 wrote them.
 const EARLY_EXPIRING_HASHES: [u8; 2] = [22, 23];
+/// The types of values count up from 0, and those of other records down from 255.
+const FIRST_OTHER_RECORD: u8 = 128;
 /// In Valkey, it describes slots that are being moved.
 const KEY_METADATA: u8 = 243;
 const SLOT_SIZES: u8 = 244;
@@ -63,7 +67,8 @@ pub(crate) enum Record {
 
 pub(crate) struct Reader<'a, R> {
     input: &'a mut Input<R>,
-    version: u16,
+    flavour: Flavour,
+    has_checksum: bool,
     db: u64,
     /// A copy of what was read since it was last taken.
     copy: Vec<u8>,
@@ -77,19 +82,36 @@ pub(crate) fn may_start_with(byte: u8) -> bool {
     matches!(byte, b'R' | b'V')
 }
 
+/// The length of an unknown record is unknown, too. So no later record can be read.
+fn unknown(what: &str, code: u8, advice: &str) -> io::Error {
+    invalid(format!(
+        "{what} has the type {code}, which Crema does not know. Unless the file is damaged, use a newer Crema, or {advice}"
+    ))
+}
+
 impl<'a, R: BufRead> Reader<'a, R> {
     pub(crate) fn open(input: &'a mut Input<R>, max_bytes: usize) -> io::Result<Self> {
         input.checksum = Some(0);
         let head: [u8; 9] = input.array()?;
-        let digits = head.strip_prefix(b"REDIS").or(head.strip_prefix(b"VALKEY"));
-        let version = digits.and_then(|digits| str::from_utf8(digits).ok()?.parse().ok());
+        let (flavour, digits) = match head.strip_prefix(b"VALKEY") {
+            None => (Flavour::Redis, head.strip_prefix(b"REDIS")),
+            digits => (Flavour::Valkey, digits),
+        };
+        let version = digits.and_then(|digits| str::from_utf8(digits).ok()?.parse::<u16>().ok());
         let version = version.ok_or_else(|| invalid("this is no RDB file and no append-only file"))?;
-        if !has_type(version, STRING) {
-            return Err(invalid(format!(
-                "the RDB version {version} is unknown: Crema reads those up to {NEWEST_VERSION} (Redis 8.8) and of Valkey 9"
-            )));
+        Ok(Reader { flavour, has_checksum: version >= FIRST_VERSION_WITH_CHECKSUM, ..Reader::new(input, max_bytes) })
+    }
+
+    fn new(input: &'a mut Input<R>, max_bytes: usize) -> Self {
+        Reader {
+            input,
+            flavour: Flavour::Redis,
+            has_checksum: true,
+            db: 0,
+            copy: Vec::new(),
+            is_too_large: false,
+            max_bytes,
         }
-        Ok(Reader { input, version, db: 0, copy: Vec::new(), is_too_large: false, max_bytes })
     }
 
     /// `None` after the checksum.
@@ -124,10 +146,11 @@ impl<'a, R: BufRead> Reader<'a, R> {
                     }
                 }
                 MODULE_DATA => return Ok(Some(Record::OfModule(self.module()?))),
-                KEY_METADATA if VALKEY_VERSIONS.contains(&self.version) => {
+                KEY_METADATA if self.flavour == Flavour::Valkey => {
                     return Err(invalid("it was saved while slots were moving: save it again when they have moved"));
                 }
                 KEY_METADATA => self.list(|this| this.raw(4).and_then(|()| this.module_values()))?,
+                FIRST_OTHER_RECORD.. => return Err(unknown("a record", code, "import from the server with --scan")),
                 code => match self.key(code, expire_at.take())? {
                     None => {}
                     key => return Ok(key),
@@ -139,29 +162,28 @@ impl<'a, R: BufRead> Reader<'a, R> {
     fn check_sum(&mut self) -> io::Result<()> {
         let computed = self.input.checksum.take();
         // A server with `rdbchecksum no` writes 0.
-        let stored =
-            if self.version < FIRST_VERSION_WITH_CHECKSUM { 0 } else { u64::from_le_bytes(self.input.array()?) };
+        let stored = if self.has_checksum { u64::from_le_bytes(self.input.array()?) } else { 0 };
         if stored == 0 || Some(stored) == computed { Ok(()) } else { Err(invalid("the checksum is wrong")) }
     }
 
     /// `None` for an empty collection, which old servers could store.
     fn key(&mut self, code: u8, expire_at: Option<u64>) -> io::Result<Option<Record>> {
-        let unknown = |what| invalid(format!("{what} has the type {code}, which Crema does not know"));
-        let name =
-            self.text().map_err(|error| if code > STREAM_8_8 { unknown("a record".to_owned()) } else { error })?;
+        // They lack only the earliest expiry. With 1 there, each distance equals its expiry.
+        let is_early = EARLY_EXPIRING_HASHES.contains(&code) && self.flavour == Flavour::Redis;
+        let code = if is_early { code + 2 } else { code };
+        if !self.knows(code) {
+            let what = self.text().map_or("a record".to_owned(), |name| format!("the key {}", shown(&name)));
+            return Err(unknown(&what, code, "delete such keys in the source"));
+        }
+        let name = self.text()?;
         if code == MODULE_VALUE {
             return Ok(Some(Record::Unfit(Unfit::Module(self.module()?), name)));
         }
-        // They lack only the earliest expiry. With 1 there, each distance equals its expiry.
-        let is_early = EARLY_EXPIRING_HASHES.contains(&code) && !VALKEY_VERSIONS.contains(&self.version);
-        let code = if is_early { code + 2 } else { code };
         self.copy.push(code);
         if is_early {
             self.copy.extend(1i64.to_le_bytes());
         }
-        if !has_type(self.version, code) || !self.value(code, if is_early { 0 } else { TIME_BYTES })? {
-            return Err(unknown(format!("the key {}", shown(&name))));
-        }
+        self.value(code, if is_early { 0 } else { TIME_BYTES })?;
         let why = match u8::try_from(self.db).ok().filter(|db| *db < DATABASES) {
             None => Unfit::Database,
             Some(_) if name.len() > MAX_KEY_BYTES => Unfit::LongName,
@@ -172,31 +194,34 @@ impl<'a, R: BufRead> Reader<'a, R> {
         Ok(Some(Record::Unfit(why, name)))
     }
 
-    /// Returns whether it knows the type. The earliest expiry of a hash has `earliest_bytes`.
-    fn value(&mut self, code: u8, earliest_bytes: u64) -> io::Result<bool> {
+    /// Whether it can find the end of a value of this type.
+    fn knows(&self, code: u8) -> bool {
+        self.flavour.has_type(code) || code == MODULE_VALUE
+    }
+
+    /// The earliest expiry of a hash has `earliest_bytes`.
+    fn value(&mut self, code: u8, earliest_bytes: u64) -> io::Result<()> {
         match code {
-            STRING | HASH_ZIPMAP | LIST_ZIPLIST | SET_INTSET | SORTED_SET_ZIPLIST | HASH_ZIPLIST | HASH_LISTPACK
-            | SORTED_SET_LISTPACK | SET_LISTPACK => self.strings(1)?,
-            LIST | SET | LIST_ZIPLISTS => self.list(|this| this.strings(1))?,
-            HASH => self.list(|this| this.strings(2))?,
-            SORTED_SET => self.list(|this| this.strings(1).and_then(|()| this.raw(8)))?,
+            LIST | SET | LIST_ZIPLISTS => self.list(|this| this.strings(1)),
+            HASH => self.list(|this| this.strings(2)),
+            SORTED_SET => self.list(|this| this.strings(1).and_then(|()| this.raw(8))),
             SORTED_SET_TEXT => self.list(|this| {
                 this.strings(1)?;
                 let [len] = this.input.array()?;
                 this.copy.push(len);
                 this.raw(if len < FIRST_SPECIAL_SCORE { len.into() } else { 0 })
-            })?,
-            LIST_LISTPACKS => self.list(|this| this.numbers(1).and_then(|()| this.strings(1)))?,
-            VALKEY_EXPIRING_HASH => self.list(|this| this.strings(2).and_then(|()| this.raw(TIME_BYTES)))?,
+            }),
+            LIST_LISTPACKS => self.list(|this| this.numbers(1).and_then(|()| this.strings(1))),
+            VALKEY_EXPIRING_HASH => self.list(|this| this.strings(2).and_then(|()| this.raw(TIME_BYTES))),
             EXPIRING_HASH => {
                 self.raw(earliest_bytes)?;
-                self.list(|this| this.numbers(1).and_then(|()| this.strings(2)))?;
+                self.list(|this| this.numbers(1).and_then(|()| this.strings(2)))
             }
-            EXPIRING_HASH_LISTPACK => self.raw(earliest_bytes).and_then(|()| self.strings(1))?,
-            STREAM_5 | STREAM_7_0 | STREAM_7_2 | STREAM_8_6 | STREAM_8_8 => self.stream(code)?,
-            _ => return Ok(false),
+            EXPIRING_HASH_LISTPACK => self.raw(earliest_bytes).and_then(|()| self.strings(1)),
+            STREAM_5 | STREAM_7_0 | STREAM_7_2 | STREAM_8_6 | STREAM_8_8 => self.stream(code),
+            // A string, or one packed string.
+            _ => self.strings(1),
         }
-        Ok(true)
     }
 
     /// `operation/collections/payload/streams.rs` in `crema-core` describes the parts.

@@ -5,8 +5,8 @@
 //! record   AUXILIARY name value | LIBRARY source | SELECT database | [EXPIRY_MS time] type key value
 //! ```
 
-use super::types::LIBRARY;
-use super::{VALKEY_VERSIONS, WRITTEN_VERSION, crc64, put_length, put_string};
+use super::types::*;
+use super::{VALKEY_VERSION, WRITTEN_VERSION, crc64, put_length, put_string};
 
 /// A name and a value. Servers ignore names that they do not know.
 pub const AUXILIARY: u8 = 250;
@@ -24,7 +24,7 @@ pub const TOKEN_FIELD: &[u8] = b"crema-token";
 /// The one with the name of a user and its rules, as in ACL LIST.
 pub const USER_FIELD: &[u8] = b"crema-user";
 
-/// The server that can load a file. They differ in the lifetimes of fields, and in the newest features of streams.
+/// The server that has written a file, or can load it. They differ in the lifetimes of fields, and in the newest features of streams.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Flavour {
     /// Redis, from 7.0 on if it knows all types in the file.
@@ -34,9 +34,31 @@ pub enum Flavour {
     Valkey,
 }
 
+impl Flavour {
+    pub(super) fn of_version(version: u16) -> Flavour {
+        if version < VALKEY_VERSION { Flavour::Redis } else { Flavour::Valkey }
+    }
+
+    /// The version for the header of a file. It is an old one, because servers refuse newer ones than their own, but
+    /// read each type that they know.
+    pub fn version(self) -> u16 {
+        if self == Flavour::Valkey { VALKEY_VERSION } else { WRITTEN_VERSION }
+    }
+
+    /// Whether RESTORE reads this type. The numbers above [`STREAM_7_2`] have another meaning in each server.
+    pub fn has_type(self, code: u8) -> bool {
+        match code {
+            STRING..=SORTED_SET | HASH_ZIPMAP..=STREAM_7_2 => true,
+            VALKEY_EXPIRING_HASH => self == Flavour::Valkey,
+            EXPIRING_HASH..=STREAM_8_8 => self == Flavour::Redis,
+            _ => false,
+        }
+    }
+}
+
 /// The first bytes of a file with this version.
 pub fn header(version: u16) -> String {
-    if version < *VALKEY_VERSIONS.start() { format!("REDIS{version:04}") } else { format!("VALKEY{version:03}") }
+    if version < VALKEY_VERSION { format!("REDIS{version:04}") } else { format!("VALKEY{version:03}") }
 }
 
 /// Collects the bytes of a file, which its owner takes from time to time.
@@ -49,11 +71,9 @@ pub struct FileWriter {
 }
 
 impl FileWriter {
-    /// The header comes before the types are known. It names an old version, because servers refuse newer ones than
-    /// their own, but read each type that they know.
+    /// The header comes before the types are known.
     pub fn new(flavour: Flavour) -> FileWriter {
-        let version = if flavour == Flavour::Valkey { *VALKEY_VERSIONS.start() } else { WRITTEN_VERSION };
-        FileWriter { bytes: header(version).into(), checksum: 0, db: None }
+        FileWriter { bytes: header(flavour.version()).into(), checksum: 0, db: None }
     }
 
     /// Adds an auxiliary field.

@@ -8,8 +8,8 @@ use crate::import::client::{Client, Pipeline, Value, field};
 use crate::import::download::copy_file;
 use crate::import::input::{invalid, length, shown};
 use crema_core::limits::DATABASES;
-use crema_core::operation::rdb::file::{END, EXPIRY_MS, SELECT, header};
-use crema_core::operation::rdb::{NEWEST_VERSION, VALKEY_VERSIONS, put_length};
+use crema_core::operation::rdb::file::{END, EXPIRY_MS, Flavour, SELECT, header};
+use crema_core::operation::rdb::put_length;
 use indicatif::ProgressBar;
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -74,10 +74,10 @@ pub(super) fn scan(server: &Server) -> Done<Part> {
     let listed = String::from_utf8_lossy(&keyspace);
     let listed =
         BTreeSet::from_iter(listed.lines().filter_map(|line| line.strip_prefix("db")?.split(':').next()?.parse().ok()));
-    let version = if field(&info, "valkey_version").is_some() { *VALKEY_VERSIONS.start() } else { NEWEST_VERSION };
+    let flavour = if field(&info, "valkey_version").is_some() { Flavour::Valkey } else { Flavour::Redis };
     into_file(server, "scanning", |to, bar| {
         let (client, to) = (&mut server.connect()?, &mut bar.wrap_write(to));
-        to.write_all(header(version).as_bytes())?;
+        to.write_all(header(flavour.version()).as_bytes())?;
         match client.call(&[b"FUNCTION", b"DUMP"])? {
             // Servers before Redis 7 have no functions.
             Value::Error(text) if text.contains("unknown") => {}

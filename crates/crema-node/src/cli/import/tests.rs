@@ -28,7 +28,11 @@ const COMMANDS: &[u8] =
     *2\r\n$3\r\nDEL\r\n$1\r\nb\r\n*1\r\n$4\r\nEXEC\r\n*1\r\n$4\r\nPING\r\n";
 
 fn rdb_file() -> Vec<u8> {
-    let bytes = [&b"REDIS0011"[..], &RECORDS.concat()].concat();
+    with_checksum(&[b"REDIS0011", &RECORDS.concat()])
+}
+
+fn with_checksum(parts: &[&[u8]]) -> Vec<u8> {
+    let bytes = parts.concat();
     [&bytes[..], &crc64(0, &bytes).to_le_bytes()].concat()
 }
 
@@ -87,9 +91,27 @@ fn a_cut_or_changed_file_is_named_with_its_offset() {
     }
     let before_exec = COMMANDS.len() - 2 * b"*1\r\n$4\r\nEXEC\r\n".len();
     assert!(items(&COMMANDS[..before_exec]).unwrap_err().contains("cut off"));
-    assert!(items(b"REDIS0015\xff").unwrap_err().contains("version 15 is unknown"));
-    assert!(items(b"REDIS0014\x1c\x01k").unwrap_err().contains("the key \"k\" has the type 28"));
     assert!(items(b"key,value\n").unwrap_err().contains("no RDB file"));
+}
+
+#[test]
+fn a_file_of_any_version_is_read_until_a_record_is_unknown() {
+    let expected = items(&rdb_file());
+    assert!(expected.is_ok());
+    for head in [b"REDIS0015", b"REDIS0099", b"VALKEY082"] {
+        assert_eq!(items(&with_checksum(&[head, &RECORDS.concat()])), expected);
+    }
+    for (file, named) in [
+        (&b"REDIS0017\x21\x01k"[..], "the key \"k\" has the type 33, which Crema does not know"),
+        (b"REDIS0017\x21\xff", "a record has the type 33,"),
+        (b"REDIS0017\xf1\x00\x01k\x01v", "at byte 10, a record has the type 241,"),
+        (b"VALKEY081\x17\x01k", "the key \"k\" has the type 23,"),
+        (b"VALKEY081\x1d\x01k", "the key \"k\" has the type 29,"),
+        (b"VALKEY081\xf2\x01k", "a record has the type 242,"),
+    ] {
+        let error = items(file).unwrap_err();
+        assert!(error.contains(named) && error.contains("use a newer Crema"), "{error}");
+    }
 }
 
 #[test]

@@ -221,3 +221,22 @@ fn each_dump_can_travel_to_another_node() {
     shard.execute(&push);
     assert_eq!(shard.execute(&shard.ops("dump k")), Reply::Error(OpError::ReplyTooLarge));
 }
+
+#[test]
+fn a_payload_of_any_version_is_restored_and_an_unknown_type_is_named() {
+    let command = |body: &[u8], version: u16| {
+        let payload = [body, &version.to_le_bytes(), &[0; 8]].concat();
+        OwnedArgs::new([&b"restore"[..], b"k", b"0", &payload, b"replace"])
+    };
+    let mut shard = Shard::new();
+    for version in [15, 17, 82] {
+        shard.run("del k");
+        assert_eq!(shard.execute(&shard.ops_of(&command(b"\x01\x01\x01a", version))), Reply::Ok);
+        shard.expect("lrange k 0 -1 -> [a]");
+    }
+    for (code, version) in [(7, 9), (28, 14), (33, 17), (EXPIRING_HASH, 82), (VALKEY_EXPIRING_HASH, 15)] {
+        let refused = crate::command::parse(command(&[code, 0], version).args(), Default::default()).unwrap_err();
+        let text = String::from_utf8_lossy(refused.as_bytes());
+        assert!(text.starts_with(&format!("Bad data format: Crema does not know the type {code}.")), "{text}");
+    }
+}
