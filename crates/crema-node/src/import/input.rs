@@ -30,6 +30,14 @@ impl<R: BufRead> Input<R> {
         Ok(self.source.fill_buf()?.first().copied())
     }
 
+    /// Takes the zeros that come next.
+    pub(crate) fn skip_zeros(&mut self) -> io::Result<()> {
+        while let zeros @ 1.. = self.source.fill_buf()?.iter().take_while(|byte| **byte == 0).count() {
+            self.pieces(zeros as u64, |_| Ok(()))?;
+        }
+        Ok(())
+    }
+
     /// Shows the next `len` bytes, in pieces.
     pub(crate) fn pieces(&mut self, mut len: u64, mut show: impl FnMut(&[u8]) -> io::Result<()>) -> io::Result<()> {
         while len > 0 {

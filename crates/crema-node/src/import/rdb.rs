@@ -82,6 +82,24 @@ pub(crate) fn may_start_with(byte: u8) -> bool {
     matches!(byte, b'R' | b'V')
 }
 
+/// Whether the padding of [`skip_padding`] can start with this byte. A command cannot.
+pub(crate) fn is_padding(byte: u8) -> bool {
+    byte == 0 || byte.is_ascii_hexdigit()
+}
+
+/// Takes what can follow the checksum, and fails if other bytes follow. Some storage and transfer tools add zeros up to
+/// a whole block. `redis-cli --rdb -` leaves the random text with which the server has ended the data.
+pub(crate) fn skip_padding(input: &mut Input<impl BufRead>) -> io::Result<()> {
+    let other_bytes = || invalid("other bytes follow the end of the RDB file");
+    if input.peek()?.is_some_and(|byte| byte.is_ascii_hexdigit())
+        && !input.array::<MARK_BYTES>()?.iter().all(u8::is_ascii_hexdigit)
+    {
+        return Err(other_bytes());
+    }
+    input.skip_zeros()?;
+    input.peek()?.map_or(Ok(()), |_| Err(other_bytes()))
+}
+
 /// The length of an unknown record is unknown, too. So no later record can be read.
 fn unknown(what: &str, code: u8, advice: &str) -> io::Error {
     invalid(format!(

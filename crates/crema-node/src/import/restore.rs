@@ -4,7 +4,7 @@ use super::cluster::Cluster;
 use super::input::{Input, shown};
 use super::keys::{self, Action, Rules, memory_of};
 use super::memory::{Memory, key_bytes};
-use super::rdb::{Reader, Record};
+use super::rdb::{Reader, Record, skip_padding};
 use super::{Done, failed, libraries, now_ms};
 use std::io::{self, BufReader, ErrorKind, Read};
 
@@ -70,9 +70,26 @@ impl Restore<'_> {
         while let Some(record) = records.next().map_err(unreadable)? {
             take(record)?;
         }
-        match input.peek().map_err(unreadable)? {
-            None => Ok(()),
-            Some(_) => Err(unreadable(super::input::invalid("other bytes follow the end of the RDB file"))),
-        }
+        skip_padding(&mut input).map_err(unreadable)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crema_core::operation::rdb::file::{FileWriter, Flavour};
+
+    #[test]
+    fn only_zeros_may_follow_the_checksum() {
+        let check = |tail: &[u8]| {
+            let mut writer = FileWriter::new(Flavour::Redis);
+            writer.key(0, b"k", None, b"\0\x01v");
+            let file = [&writer.finish()[..], tail].concat();
+            let open = move || -> io::Result<Box<dyn Read>> { Ok(Box::new(io::Cursor::new(file.clone()))) };
+            let memory = Memory { most_bytes: 0, used_bytes: 0, request_bytes: 0, whole_bytes: 0 };
+            Restore { open: &open, memory }.check().map(|content| content.bytes).map_err(|error| error.to_string())
+        };
+        assert!(check(&[0; 512]).is_ok_and(|bytes| bytes > 0));
+        assert!(check(b"\0\0x").is_err_and(|error| error.contains("other bytes follow")));
     }
 }

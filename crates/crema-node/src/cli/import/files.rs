@@ -1,12 +1,13 @@
 //! The files of an import. Each is read several times: to check it, to import it, and to verify the result.
 
 use super::commands::{self, Command};
+use super::gzip::{self, Unpacker};
 use super::{Done, bar, failed};
 use crate::backup::bucket::Bucket;
 use crate::backup::store::{Store, in_bucket};
 use crate::cli::CliError;
 use crate::import::input::{Input, invalid};
-use crate::import::rdb::{self, MARK_BYTES, Record};
+use crate::import::rdb::{self, Record};
 use crate::net::text_file::read_text;
 use indicatif::ProgressBar;
 use std::fs::File;
@@ -14,7 +15,6 @@ use std::io::{self, BufRead, BufReader, Read, Seek};
 use std::path::{Path, PathBuf};
 
 const BUFFER_BYTES: usize = 256 * 1024;
-const GZIP: &[u8] = &[0x1f, 0x8b];
 const MAX_MANIFEST_BYTES: u64 = 1 << 20;
 
 /// An RDB file, commands, or the one after the other. It can be gzipped.
@@ -151,9 +151,8 @@ impl Part {
         let unreadable = |error| failed(format!("cannot read {}: {error}", self.name));
         (&self.file).rewind().map_err(unreadable)?;
         let mut file = BufReader::with_capacity(BUFFER_BYTES, bar.wrap_read((&self.file).take(self.len)));
-        let is_packed = file.fill_buf().map_err(unreadable)?.starts_with(GZIP);
-        let source: Box<dyn Read> =
-            if is_packed { Box::new(flate2::bufread::MultiGzDecoder::new(file)) } else { Box::new(file) };
+        let is_packed = file.fill_buf().map_err(unreadable)?.starts_with(gzip::MAGIC);
+        let source: Box<dyn Read> = if is_packed { Box::new(Unpacker::new(file)) } else { Box::new(file) };
         let mut input = Input::new(BufReader::with_capacity(BUFFER_BYTES, source));
         read(&mut input, key_bytes, &mut show).unwrap_or_else(|error| {
             let place = format!("byte {}{}", input.offset, if is_packed { " of its unpacked content" } else { "" });
@@ -181,10 +180,8 @@ pub(super) fn read(
                 return Ok(Err(error));
             }
         }
-        // `redis-cli --rdb -` leaves the random text with which the server has ended the data.
-        if input.peek()?.is_some_and(|byte| byte.is_ascii_hexdigit()) {
-            let is_mark = input.array::<MARK_BYTES>()?.iter().all(u8::is_ascii_hexdigit) && input.peek()?.is_none();
-            return if is_mark { Ok(Ok(())) } else { Err(invalid("other bytes follow the end of the RDB file")) };
+        if input.peek()?.is_some_and(rdb::is_padding) {
+            return rdb::skip_padding(input).map(Ok);
         }
     } else if input.peek()?.is_some_and(|first| !b"*#".contains(&first)) {
         return Err(invalid("this is no RDB file and no append-only file"));

@@ -15,6 +15,7 @@ mod fetch;
 mod files;
 mod follow;
 mod format_2;
+mod gzip;
 mod link;
 mod pause;
 mod primaries;

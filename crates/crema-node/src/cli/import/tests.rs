@@ -46,6 +46,12 @@ fn items(bytes: &[u8]) -> Result<Vec<Item>, String> {
     read.map(|()| items).map_err(|error| error.to_string())
 }
 
+fn gzipped(bytes: &[u8]) -> Vec<u8> {
+    let mut packer = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
+    packer.write_all(bytes).unwrap();
+    packer.finish().unwrap()
+}
+
 fn command(db: u64, text: &str) -> Command {
     Command { db, words: text.split(' ').map(Vec::from).collect() }
 }
@@ -72,11 +78,28 @@ fn a_file_gives_its_records_and_then_its_commands_also_if_it_is_gzipped() {
 
     assert_eq!(items(&[&rdb_file()[..], &[b'f'; 40]].concat()).as_deref(), Ok(&expected[..8]));
 
-    let mut packer = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
-    packer.write_all(&plain).unwrap();
-    let packed = packer.finish().unwrap();
+    let packed = gzipped(&plain);
     assert_eq!(items(&packed), Ok(expected));
     assert!(items(&packed[..packed.len() - 1]).unwrap_err().contains("cut off"));
+}
+
+#[test]
+fn zeros_may_follow_a_file_but_nothing_may_follow_them() {
+    let (file, expected) = (rdb_file(), items(&rdb_file()));
+    let with_mark = [&file[..], &[b'f'; 40]].concat();
+    let two_members = [gzipped(&file[..20]), gzipped(&file[20..])].concat();
+    let padded_inside = gzipped(&[&file[..], &[0; 99]].concat());
+    for start in [&file, &with_mark, &two_members, &padded_inside] {
+        // The largest number exceeds the buffers.
+        for zeros in [0, 1, 512, 600_000] {
+            assert_eq!(items(&[&start[..], &vec![0; zeros]].concat()), expected, "{zeros}");
+        }
+        assert!(items(&[&start[..], &[0; 512], COMMANDS].concat()).is_err());
+    }
+    assert!(items(&[&file[..], b"\0x"].concat()).unwrap_err().contains("other bytes follow"));
+    // A crash can leave zeros in the place of data.
+    assert!(items(&[&file[..file.len() - 9], &[0; 512]].concat()).unwrap_err().contains("cut off"));
+    assert!(items(&[&file[..], COMMANDS, &[0; 512]].concat()).unwrap_err().contains("cut off"));
 }
 
 #[test]
