@@ -24,6 +24,8 @@ mod golden;
 mod guards;
 #[path = "process/import.rs"]
 mod import;
+#[path = "process/import_imitations.rs"]
+mod import_imitations;
 #[path = "process/import_sources.rs"]
 mod import_sources;
 #[path = "process/kills.rs"]

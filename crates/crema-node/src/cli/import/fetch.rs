@@ -9,7 +9,7 @@ use crate::import::download::copy_file;
 use crate::import::input::{invalid, length, shown};
 use crema_core::limits::DATABASES;
 use crema_core::operation::rdb::file::{END, EXPIRY_MS, Flavour, SELECT, header};
-use crema_core::operation::rdb::put_length;
+use crema_core::operation::rdb::{checked, put_length};
 use indicatif::ProgressBar;
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -78,15 +78,14 @@ pub(super) fn scan(server: &Server) -> Done<Part> {
     into_file(server, "scanning", |to, bar| {
         let (client, to) = (&mut server.connect()?, &mut bar.wrap_write(to));
         to.write_all(header(flavour.version()).as_bytes())?;
-        match client.call(&[b"FUNCTION", b"DUMP"])? {
-            // Servers before Redis 7 have no functions.
-            Value::Error(text) if text.contains("unknown") => {}
-            Value::Error(text) if text.starts_with("NOPERM") => {
-                bar.suspend(|| {
-                    say(format!("warning: the functions of {} are left out, if it has any. {RIGHTS}.", server.addr))
-                });
+        match libraries_in(client.call(&[b"FUNCTION", b"DUMP"])?) {
+            Ok(libraries) => to.write_all(&libraries)?,
+            Err(why) if why.contains("unknown") && !has_functions(&info) => {}
+            Err(why) => {
+                let advice = if why.starts_with("NOPERM") { RIGHTS } else { "Load them with FUNCTION LOAD" };
+                let left_out = format!("the functions of {} are left out, if it has any", server.addr);
+                bar.suspend(|| say(format!("warning: {left_out} ({why}). {advice}.")));
             }
-            libraries => to.write_all(body(&libraries.text()?)?)?,
         }
         // A proxy may list only a part of the databases, or know only the first.
         for db in BTreeSet::from_iter((0..u32::from(DATABASES)).chain(listed.iter().copied())) {
@@ -99,6 +98,18 @@ pub(super) fn scan(server: &Server) -> Done<Part> {
         // The checksum 0 is not checked.
         to.write_all(&[END]).and_then(|()| to.write_all(&[0; 8]))
     })
+}
+
+/// The records in a reply of FUNCTION DUMP. Each managed service refuses that command with its own words.
+fn libraries_in(reply: Value) -> Result<Vec<u8>, String> {
+    let payload = reply.text().map_err(|error| error.to_string())?;
+    checked(&payload).map(<[u8]>::to_vec).ok_or_else(|| "the reply of FUNCTION DUMP is damaged".to_owned())
+}
+
+/// Servers before Redis 7 have none.
+fn has_functions(info: &[u8]) -> bool {
+    let major = field(info, "redis_version").and_then(|version| version.split('.').next()?.parse::<u32>().ok());
+    major.is_none_or(|major| major >= 7)
 }
 
 fn scan_database(client: &mut Client, db: u32, to: &mut impl Write) -> io::Result<()> {
