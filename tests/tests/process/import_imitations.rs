@@ -1,8 +1,10 @@
 //! `crema import` from imitations of the servers that tests cannot install: managed services, and Redis 8.10.
 
-use super::import::{import, spawn_import};
+use super::import::{ends, import, spawn_import, wait_for_line};
 use super::{client, dialogue};
+use crema_tests::process::resp::encode;
 use crema_tests::process::{Cluster, Keeps, turn};
+use rustix::process::Signal;
 use std::io::{BufRead, BufReader, Write};
 use std::net::{TcpListener, TcpStream};
 use std::sync::Arc;
@@ -73,4 +75,43 @@ fn each_refusal_of_function_dump_is_a_warning_unless_the_server_is_too_old_for_f
     }
     let mut old = spawn_import(&cluster, &[&service("6.2.6", "-ERR unknown command `FUNCTION`")]);
     assert!(old.wait(super::REPLY).unwrap().success() && !old.stdout().contains("warning"), "{}", old.stdout());
+}
+
+/// A hash with a template: the names `a` and `bb`, and the values `1` and `x`.
+const TEMPLATE_HASH: &[u8] = b"\x1f\x00\x0e\x0e\0\0\0\x02\0\x81a\x02\x82bb\x03\xff\xc0\x01\x01x";
+
+#[test]
+fn a_scan_reads_a_hash_with_a_template_and_names_a_key_of_an_unknown_type() {
+    let _turn = turn().unwrap();
+    let cluster = Cluster::ready_keeping(Keeps::Memory, 1, 1, &[]).unwrap();
+    let server = |body: Vec<u8>| imitate(move |command| answer_of_scan(command, "8.10.0", &body));
+    let metadata_of_module = b"\xf3\x01abcd\x02\x05\x00";
+    for body in [TEMPLATE_HASH.to_vec(), [&metadata_of_module[..], TEMPLATE_HASH].concat()] {
+        import(&cluster, &[&server(body), "--flush", "--verify"], 0, "Verified: 1 key is equal");
+        dialogue(&mut client(&cluster, 1), "HGETALL k -> [a 1 bb x]");
+    }
+    import(&cluster, &[&server(b"\x21\x00".to_vec())], 1, "the key \"k\" has the type 33");
+}
+
+#[test]
+fn redis_8_10_is_followed() {
+    let _turn = turn().unwrap();
+    let cluster = Cluster::ready_keeping(Keeps::Memory, 1, 4, &[]).unwrap();
+    // A template, and a hash that names it.
+    let file = b"REDIS0015\xf2\x07\x02\x01a\x02bb\xfe\x00\x20\x03old\x07\xc0\x02\x01y\xff\0\0\0\0\0\0\0\0";
+    let mut commands = Vec::new();
+    encode(&[b"RESTORE", b"new", b"0", &payload(TEMPLATE_HASH), b"REPLACE"], &mut commands);
+    encode(&[b"HINCRBY", b"old", b"a", b"1"], &mut commands);
+    let info = format!("role:master\r\nmaster_replid:id\r\nmaster_repl_offset:{}\r\n", commands.len());
+    let head = format!("+FULLRESYNC id 0\r\n${}\r\n", file.len());
+    let source = imitate(move |command| match command {
+        "INFO server" | "INFO replication" => Some(bulk(info.as_bytes())),
+        "PSYNC ? -1" => Some([head.as_bytes(), &file[..], &commands[..]].concat()),
+        _ => command.starts_with("REPLCONF ACK").then(Vec::new),
+    });
+    let mut follow = spawn_import(&cluster, &[&source, "--follow"]);
+    wait_for_line(&follow, "To switch", 1);
+    follow.signal(Signal::INT).unwrap();
+    ends(follow, 0, "Switch now:");
+    dialogue(&mut client(&cluster, 1), "HGETALL old -> [a 3 bb y]\nHGETALL new -> [a 1 bb x]");
 }

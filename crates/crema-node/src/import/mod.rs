@@ -13,6 +13,7 @@ pub(crate) mod memory;
 mod outcome;
 pub(crate) mod rdb;
 pub(crate) mod restore;
+pub(crate) mod templates;
 pub(crate) mod unfit;
 
 pub(crate) use outcome::{Done, failed, now_ms};

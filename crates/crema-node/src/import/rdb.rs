@@ -1,11 +1,13 @@
 //! Reads an RDB file of Redis or Valkey as a stream. It accepts each version, until a record has an unknown type.
 //!
 //! It only finds the end of each value. The value's bytes are the body of a payload for RESTORE, so `crema-core` has the
-//! only code that understands them.
+//! only code that understands them. A hash with a template becomes a plain one.
 
 use super::input::{Input, invalid, shown};
+use super::templates::{self, Templates};
 use super::unfit::Unfit;
 use crema_core::limits::{DATABASES, MAX_KEY_BYTES};
+use crema_core::operation::collections::templates::{PACKED_NAMES, SINGLE_NAMES, count_names, id_in_values};
 use crema_core::operation::rdb::file::{
     AUXILIARY, END, EXPIRY_MS, Flavour, SCRIPT_FIELD, SELECT, TOKEN_FIELD, USER_FIELD,
 };
@@ -17,8 +19,14 @@ use std::io::{self, BufRead};
 const MODULE_VALUE: u8 = 7;
 /// [`EXPIRING_HASH`] and [`EXPIRING_HASH_LISTPACK`], as release candidates of Redis 7.4 wrote them.
 const EARLY_EXPIRING_HASHES: [u8; 2] = [22, 23];
+/// [`TEMPLATE_LISTPACK`] without its names.
+const LISTPACK_BY_ID: u8 = 30;
+/// [`TEMPLATE_STRINGS`] with the id of a template in the place of its names.
+const STRINGS_BY_ID: u8 = 32;
 /// The types of values count up from 0, and those of other records down from 255.
 const FIRST_OTHER_RECORD: u8 = 128;
+/// An id, a count and so many names. Valkey uses this number otherwise.
+const HASH_TEMPLATE: u8 = 242;
 /// In Valkey, it describes slots that are being moved.
 const KEY_METADATA: u8 = 243;
 const SLOT_SIZES: u8 = 244;
@@ -70,6 +78,7 @@ pub(crate) struct Reader<'a, R> {
     flavour: Flavour,
     has_checksum: bool,
     db: u64,
+    templates: Templates,
     /// A copy of what was read since it was last taken.
     copy: Vec<u8>,
     /// The copy is incomplete, because it has exceeded `max_bytes`.
@@ -100,6 +109,14 @@ pub(crate) fn skip_padding(input: &mut Input<impl BufRead>) -> io::Result<()> {
     input.peek()?.map_or(Ok(()), |_| Err(other_bytes()))
 }
 
+/// From Redis 8.6 on, what modules have attached to a key comes before the type in its payload.
+pub(crate) fn without_metadata(body: &[u8]) -> io::Result<&[u8]> {
+    let Some(rest) = body.strip_prefix(&[KEY_METADATA]) else { return Ok(body) };
+    let mut input = Input::new(rest);
+    Reader::new(&mut input, body.len()).metadata()?;
+    Ok(input.source)
+}
+
 /// The length of an unknown record is unknown, too. So no later record can be read.
 fn unknown(what: &str, code: u8, advice: &str) -> io::Error {
     invalid(format!(
@@ -126,6 +143,7 @@ impl<'a, R: BufRead> Reader<'a, R> {
             flavour: Flavour::Redis,
             has_checksum: true,
             db: 0,
+            templates: Templates::new(max_bytes),
             copy: Vec::new(),
             is_too_large: false,
             max_bytes,
@@ -167,7 +185,8 @@ impl<'a, R: BufRead> Reader<'a, R> {
                 KEY_METADATA if self.flavour == Flavour::Valkey => {
                     return Err(invalid("it was saved while slots were moving: save it again when they have moved"));
                 }
-                KEY_METADATA => self.list(|this| this.raw(4).and_then(|()| this.module_values()))?,
+                KEY_METADATA => self.metadata()?,
+                HASH_TEMPLATE if self.flavour == Flavour::Redis => self.template()?,
                 FIRST_OTHER_RECORD.. => return Err(unknown("a record", code, "import from the server with --scan")),
                 code => match self.key(code, expire_at.take())? {
                     None => {}
@@ -182,6 +201,14 @@ impl<'a, R: BufRead> Reader<'a, R> {
         // A server with `rdbchecksum no` writes 0.
         let stored = if self.has_checksum { u64::from_le_bytes(self.input.array()?) } else { 0 };
         if stored == 0 || Some(stored) == computed { Ok(()) } else { Err(invalid("the checksum is wrong")) }
+    }
+
+    fn template(&mut self) -> io::Result<()> {
+        let id = self.number()?;
+        self.take_copy();
+        let fields = self.counted_strings()?;
+        let (is_whole, names) = (!self.is_too_large, self.take_copy());
+        self.templates.add(id, fields, is_whole.then_some(names))
     }
 
     /// `None` for an empty collection, which old servers could store.
@@ -207,20 +234,27 @@ impl<'a, R: BufRead> Reader<'a, R> {
             Some(_) if name.len() > MAX_KEY_BYTES => Unfit::LongName,
             Some(_) if self.is_too_large => Unfit::Larger(self.max_bytes),
             Some(_) if code != STRING && self.copy[1..] == [0] => return Ok(None),
-            Some(db) => return Ok(Some(Record::Key(Key { db, name, expire_at, body: self.take_copy() }))),
+            Some(db) => match templates::plain(self.take_copy(), self.max_bytes) {
+                Ok(body) => return Ok(Some(Record::Key(Key { db, name, expire_at, body }))),
+                Err(why) => why,
+            },
         };
         Ok(Some(Record::Unfit(why, name)))
     }
 
     /// Whether it can find the end of a value of this type.
     fn knows(&self, code: u8) -> bool {
-        self.flavour.has_type(code) || code == MODULE_VALUE
+        match code {
+            MODULE_VALUE => true,
+            TEMPLATE_LISTPACK | LISTPACK_BY_ID | TEMPLATE_STRINGS | STRINGS_BY_ID => self.flavour == Flavour::Redis,
+            _ => self.flavour.has_type(code),
+        }
     }
 
     /// The earliest expiry of a hash has `earliest_bytes`.
     fn value(&mut self, code: u8, earliest_bytes: u64) -> io::Result<()> {
         match code {
-            LIST | SET | LIST_ZIPLISTS => self.list(|this| this.strings(1)),
+            LIST | SET | LIST_ZIPLISTS => self.counted_strings().map(drop),
             HASH => self.list(|this| this.strings(2)),
             SORTED_SET => self.list(|this| this.strings(1).and_then(|()| this.raw(8))),
             SORTED_SET_TEXT => self.list(|this| {
@@ -237,9 +271,42 @@ impl<'a, R: BufRead> Reader<'a, R> {
             }
             EXPIRING_HASH_LISTPACK => self.raw(earliest_bytes).and_then(|()| self.strings(1)),
             STREAM_5 | STREAM_7_0 | STREAM_7_2 | STREAM_8_6 | STREAM_8_8 => self.stream(code),
+            TEMPLATE_LISTPACK => self.names().and_then(|_| self.strings(1)),
+            TEMPLATE_STRINGS => self.names().and_then(|fields| self.strings(fields)),
+            // The copy gets the names of the template, as in a payload.
+            LISTPACK_BY_ID => {
+                let id = self.listpack(id_in_values)?;
+                let head = self.templates.get(id)?.head(TEMPLATE_LISTPACK);
+                self.copy = [&head[..], &self.copy[1..]].concat();
+                Ok(())
+            }
+            STRINGS_BY_ID => {
+                let id = self.number()?;
+                let template = self.templates.get(id)?;
+                let fields = template.fields;
+                self.copy = template.head(TEMPLATE_STRINGS);
+                self.strings(fields)
+            }
             // A string, or one packed string.
             _ => self.strings(1),
         }
+    }
+
+    /// Reads the names of a hash with a template, and returns their number.
+    fn names(&mut self) -> io::Result<u64> {
+        match self.number()? {
+            PACKED_NAMES => self.listpack(count_names),
+            SINGLE_NAMES => self.counted_strings(),
+            other => Err(invalid(format!("the names of a hash have the unknown format {other}"))),
+        }
+    }
+
+    /// Reads a string, and returns the number that `find` gets from it.
+    fn listpack(&mut self, find: fn(&[u8]) -> Option<u64>) -> io::Result<u64> {
+        let start = self.copy.len();
+        self.strings(1)?;
+        let string = self.copy.get(start..).filter(|_| !self.is_too_large);
+        string.and_then(find).ok_or_else(|| invalid("a hash with a template is damaged"))
     }
 
     /// `operation/collections/payload/streams.rs` in `crema-core` describes the parts.
@@ -275,6 +342,11 @@ impl<'a, R: BufRead> Reader<'a, R> {
         let id = self.number()?;
         self.module_values()?;
         Ok((1..=9).map(|letter| char::from(LETTERS[(id >> (64 - 6 * letter)) as usize % 64])).collect())
+    }
+
+    /// Passes over what modules have attached to the next key.
+    fn metadata(&mut self) -> io::Result<()> {
+        self.list(|class| class.raw(4).and_then(|()| class.module_values()))
     }
 
     fn module_values(&mut self) -> io::Result<()> {
@@ -318,7 +390,13 @@ impl<'a, R: BufRead> Reader<'a, R> {
         Ok(number)
     }
 
-    fn strings(&mut self, count: usize) -> io::Result<()> {
+    /// Returns the count.
+    fn counted_strings(&mut self) -> io::Result<u64> {
+        let count = self.number()?;
+        self.strings(count).map(|()| count)
+    }
+
+    fn strings(&mut self, count: u64) -> io::Result<()> {
         for _ in 0..count {
             let len = match self.input.peek()?.filter(|first| SPECIAL_STRINGS.contains(first)) {
                 None => self.number()?,

@@ -12,6 +12,8 @@ pub(crate) enum Unfit {
     Database,
     /// A command with this name that Crema lacks or refuses.
     Command(String),
+    /// A payload of RESTORE with this type.
+    Type(u8),
     LongName,
     /// A key or command of more than so many bytes.
     Larger(usize),
@@ -25,7 +27,7 @@ impl Unfit {
             Unfit::Module(_) | Unfit::Database => true,
             // By convention, the commands of modules have a dot.
             Unfit::Command(name) => name.contains('.'),
-            Unfit::LongName | Unfit::Larger(_) | Unfit::Damaged => false,
+            Unfit::Type(_) | Unfit::LongName | Unfit::Larger(_) | Unfit::Damaged => false,
         }
     }
 }
@@ -36,6 +38,7 @@ impl fmt::Display for Unfit {
             Unfit::Module(name) => write!(f, "keys of the module {name}"),
             Unfit::Database => write!(f, "databases above {}", DATABASES - 1),
             Unfit::Command(name) => write!(f, "the command {name}"),
+            Unfit::Type(code) => write!(f, "RESTORE of the unknown type {code}"),
             Unfit::LongName => write!(f, "names of more than {MAX_KEY_BYTES} bytes"),
             Unfit::Larger(most) => write!(f, "more than {} in one key or command", units::bytes(*most as u64)),
             Unfit::Damaged => write!(f, "damaged values"),

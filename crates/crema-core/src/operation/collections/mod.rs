@@ -36,7 +36,7 @@ pub use families::Code;
 pub(crate) use families::rows;
 pub(crate) use hash::remove_expired_fields;
 pub use logged::{Command, ReadCollections, WriteCollections};
-pub use payload::{pieces, summary};
+pub use payload::{pieces, summary, templates};
 pub(crate) use string::{DELEX_IF, SET_IF_DIGEST};
 
 use super::failure::{Done, Failure, MAX_ERROR_BYTES, SYNTAX};

@@ -43,6 +43,10 @@ pub const STREAM_8_6: u8 = 26;
 /// Pending entries without a consumer, after XNACK.
 pub const STREAM_8_8: u8 = 27;
 
+// Redis 8.10 keeps the names of a hash's fields in a template. `collections/payload/templates.rs` has the layouts.
+pub const TEMPLATE_LISTPACK: u8 = 29;
+pub const TEMPLATE_STRINGS: u8 = 31;
+
 /// The source of a library of functions.
 pub const LIBRARY: u8 = 245;
 
@@ -52,4 +56,9 @@ pub const FIRST_SPECIAL_SCORE: u8 = 253;
 /// Whether it is a hash whose fields can have lifetimes.
 pub fn has_expiring_fields(code: u8) -> bool {
     matches!(code, VALKEY_EXPIRING_HASH | EXPIRING_HASH | EXPIRING_HASH_LISTPACK)
+}
+
+/// Whether it is a hash that has all names before all values.
+pub fn has_template(code: u8) -> bool {
+    matches!(code, TEMPLATE_LISTPACK | TEMPLATE_STRINGS)
 }

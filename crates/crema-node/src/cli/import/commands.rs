@@ -1,5 +1,6 @@
 //! Reads the commands of an append-only file, or of the stream that Redis sends to a replica.
 
+use super::payloads;
 use crate::import::input::{Input, invalid, length, shown};
 use crate::import::unfit::Unfit;
 use crema_core::command::{Caller, Cmd, OwnedArgs, Parsed, prepare};
@@ -9,6 +10,8 @@ use std::io::{self, BufRead};
 
 /// For the line before a word, and the line end after it.
 const WORD_BYTES: usize = 16;
+/// Its position among the words of RESTORE.
+const PAYLOAD: usize = 3;
 
 /// The name, and then the arguments.
 pub(super) type Words = Vec<Vec<u8>>;
@@ -33,12 +36,28 @@ impl Command {
         let Some(db) = u8::try_from(self.db).ok().filter(|db| *db < DATABASES) else {
             return Some(Unfit::Database);
         };
+        if let Some(why) = self.payload().and_then(payloads::unfit) {
+            return Some(why);
+        }
         let args = OwnedArgs::new(self.words.iter().map(Vec::as_slice));
         let fits = prepare(args.args(), Caller { db, ..Caller::default() }).is_ok_and(|command| {
             let is_for_data = |parsed| !matches!(parsed, Parsed::ForNode) || matches!(command.row.cmd, Cmd::Scripts(_));
             command.parse().is_ok_and(is_for_data)
         });
         (!fits).then(|| Unfit::Command(shown(&self.words[0].to_ascii_uppercase())))
+    }
+
+    fn payload(&self) -> Option<&[u8]> {
+        self.words.get(PAYLOAD).filter(|_| self.is(&["restore"])).map(Vec::as_slice)
+    }
+
+    /// The payloads of one transaction can grow by `room` together.
+    fn with_portable_payload(mut self, room: &mut usize) -> Command {
+        if let Some(portable) = self.payload().and_then(|payload| payloads::portable(payload, *room)) {
+            *room = room.saturating_sub(portable.len().saturating_sub(self.words[PAYLOAD].len()));
+            self.words[PAYLOAD] = portable;
+        }
+        self
     }
 
     /// Removes the options that Redis accepts only from its primary:
@@ -85,7 +104,7 @@ impl Reader {
     /// One command, or all commands of a transaction. Those that change no data are left out, so it can be empty.
     pub(super) fn next(&mut self, input: &mut Input<impl BufRead>) -> io::Result<Vec<Command>> {
         let (mut commands, mut is_in_transaction, mut db) = (Vec::new(), false, self.db);
-        let end = input.offset + MAX_REQUEST_BYTES as u64;
+        let (end, mut room) = (input.offset + MAX_REQUEST_BYTES as u64, MAX_REQUEST_BYTES);
         loop {
             let command = Command { db, words: words(input, end)? };
             if command.words.is_empty() || command.is(&["ping", "publish", "spublish"]) {
@@ -97,7 +116,7 @@ impl Reader {
                 let number = command.words.get(1).and_then(|db| u64::try_from(parse_i64(db)?).ok());
                 db = number.ok_or_else(|| invalid("a SELECT has no number"))?;
             } else {
-                commands.extend(command.for_client());
+                commands.extend(command.with_portable_payload(&mut room).for_client());
             }
             if !is_in_transaction {
                 // After a broken link, the whole transaction comes again.

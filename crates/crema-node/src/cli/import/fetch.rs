@@ -7,6 +7,7 @@ use crate::cli::text::say;
 use crate::import::client::{Client, Pipeline, Value, field};
 use crate::import::download::copy_file;
 use crate::import::input::{invalid, length, shown};
+use crate::import::rdb::without_metadata;
 use crema_core::limits::DATABASES;
 use crema_core::operation::rdb::file::{END, EXPIRY_MS, Flavour, SELECT, header};
 use crema_core::operation::rdb::{checked, put_length};
@@ -131,7 +132,8 @@ fn scan_database(client: &mut Client, db: u32, to: &mut impl Write) -> io::Resul
             let (Value::Int(ms @ -1..), Value::Text(payload)) = (lifetime, client.reply()?.checked()?) else {
                 continue;
             };
-            let (code, value) = body(&payload)?.split_first().ok_or_else(|| invalid("a payload is empty"))?;
+            let (code, value) =
+                without_metadata(body(&payload)?)?.split_first().ok_or_else(|| invalid("a payload is empty"))?;
             head.clear();
             if let Ok(ms) = u64::try_from(ms) {
                 head.extend([EXPIRY_MS].into_iter().chain(now.saturating_add(ms).to_le_bytes()));

@@ -18,6 +18,7 @@ mod format_2;
 mod gzip;
 mod link;
 mod pause;
+mod payloads;
 mod primaries;
 mod replay;
 mod sentinels;

@@ -1,6 +1,7 @@
 //! The readers, on correct and on damaged bytes. `tests/tests/process/import.rs` has the tests with real servers.
 
 mod fuzz;
+mod templates;
 
 use super::commands::Command;
 use super::*;

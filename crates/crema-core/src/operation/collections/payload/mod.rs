@@ -9,6 +9,7 @@ mod packed;
 pub mod pieces;
 mod streams;
 pub mod summary;
+pub mod templates;
 #[cfg(test)]
 mod tests;
 

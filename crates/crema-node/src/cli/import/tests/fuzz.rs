@@ -1,5 +1,6 @@
 //! Fuzzes the readers of RDB files and append-only files.
 
+use super::templates::{KEYS, TEMPLATE};
 use super::{COMMANDS, RECORDS, command, rdb_file};
 use crate::cli::import::files::{self, Item};
 use crate::cli::import::replay::Batch;
@@ -50,10 +51,11 @@ fn import(case: &mut Case, file: &[u8]) {
 fn fuzzed_rdb_files_give_the_same_records_however_they_arrive() {
     let keys = fuzz::dump_bodies().into_iter().map(|body| [&body[..1], b"\x01k", &body[1..]].concat());
     let before_end = &RECORDS[..RECORDS.len() - 1];
-    let records = Vec::from_iter(keys.chain(before_end.iter().map(|record| record.to_vec())));
+    let records = Vec::from_iter(keys.chain(before_end.iter().chain(&KEYS).map(|record| record.to_vec())));
     fuzz::run(1000, move |case| {
-        let head = header(*case.pick(&[9, 14, 80]));
-        let valid = [head.as_bytes(), &case.pick(&records)[..], &case.pick(&records)[..], &[END]].concat();
+        let version = *case.pick(&[9, 15, 80]);
+        let (head, template) = (header(version), if version == 15 { TEMPLATE } else { &[] });
+        let valid = [head.as_bytes(), template, &case.pick(&records)[..], &case.pick(&records)[..], &[END]].concat();
         let mut file = case.mutate(&valid, &records);
         file.extend(crc64(0, &file).to_le_bytes());
         import(case, &file);
