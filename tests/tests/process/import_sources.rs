@@ -192,3 +192,16 @@ fn without_a_sentinel_a_failover_ends_the_import_and_its_pause_is_a_problem() {
     import(&cluster, &["--finish"], 0, "Keys expire again");
     wait_until("its end", || !has_problem());
 }
+
+#[test]
+fn arrays_are_named_and_left_out_only_with_a_flag() {
+    let _turn = turn().unwrap();
+    let Some((redis, mut r)) = start_redis(&["--appendonly", "yes", "--appendfsync", "always"]) else { return };
+    let (cluster, mut c) = one_node(&[]);
+    run_all(&mut r, &format!("ARSET mixed 5000000000 short 7 1.5 {}\nARINSERT ring x\nSET k v", "long".repeat(30)));
+    for source in [format!("redis://{}", redis.addr), redis.dir().join("appendonlydir").display().to_string()] {
+        import(&cluster, &[&source, "--flush"], 1, "Does not fit: arrays (2, first ");
+        import(&cluster, &[&source, "--flush", "--partial"], 0, "Imported");
+        dialogue(&mut c, "KEYS * -> [k]");
+    }
+}

@@ -19,6 +19,7 @@ use std::io::{self, BufRead};
 const MODULE_VALUE: u8 = 7;
 /// [`EXPIRING_HASH`] and [`EXPIRING_HASH_LISTPACK`], as release candidates of Redis 7.4 wrote them.
 const EARLY_EXPIRING_HASHES: [u8; 2] = [22, 23];
+const ARRAY: u8 = 28;
 /// [`TEMPLATE_LISTPACK`] without its names.
 const LISTPACK_BY_ID: u8 = 30;
 /// [`TEMPLATE_STRINGS`] with the id of a template in the place of its names.
@@ -224,6 +225,9 @@ impl<'a, R: BufRead> Reader<'a, R> {
         if code == MODULE_VALUE {
             return Ok(Some(Record::Unfit(Unfit::Module(self.module()?), name)));
         }
+        if code == ARRAY {
+            return self.array().map(|()| Some(Record::Unfit(Unfit::Array, name)));
+        }
         self.copy.push(code);
         if is_early {
             self.copy.extend(1i64.to_le_bytes());
@@ -246,7 +250,9 @@ impl<'a, R: BufRead> Reader<'a, R> {
     fn knows(&self, code: u8) -> bool {
         match code {
             MODULE_VALUE => true,
-            TEMPLATE_LISTPACK | LISTPACK_BY_ID | TEMPLATE_STRINGS | STRINGS_BY_ID => self.flavour == Flavour::Redis,
+            ARRAY | TEMPLATE_LISTPACK | LISTPACK_BY_ID | TEMPLATE_STRINGS | STRINGS_BY_ID => {
+                self.flavour == Flavour::Redis
+            }
             _ => self.flavour.has_type(code),
         }
     }
@@ -333,6 +339,23 @@ impl<'a, R: BufRead> Reader<'a, R> {
             self.numbers(2)?;
         }
         Ok(())
+    }
+
+    /// Passes over an array: a count, the position for ARINSERT if it has one, and each element with its index.
+    fn array(&mut self) -> io::Result<()> {
+        let (count, has_position) = (self.number()?, self.number()? != 0);
+        self.numbers(has_position.into())?;
+        (0..count).try_for_each(|_| {
+            self.take_copy();
+            let (_index, kind) = (self.number()?, self.number()?);
+            match kind {
+                // A long or a short string.
+                0 | 3 => self.strings(1),
+                // An integer or a float.
+                1 | 2 => self.raw(8),
+                _ => Err(invalid("an array is damaged")),
+            }
+        })
     }
 
     /// Passes over what a module has stored, and returns the module's name for it.

@@ -8,6 +8,8 @@ use std::fmt;
 pub(crate) enum Unfit {
     /// A key of the module with this name.
     Module(String),
+    /// A key or command of this type of Redis 8.8.
+    Array,
     /// A key or command in a database that Crema lacks.
     Database,
     /// A command with this name that Crema lacks or refuses.
@@ -24,7 +26,7 @@ impl Unfit {
     /// Whether later commands still give the right result without it.
     pub(crate) fn leaves_no_gap(&self) -> bool {
         match self {
-            Unfit::Module(_) | Unfit::Database => true,
+            Unfit::Module(_) | Unfit::Array | Unfit::Database => true,
             // By convention, the commands of modules have a dot.
             Unfit::Command(name) => name.contains('.'),
             Unfit::Type(_) | Unfit::LongName | Unfit::Larger(_) | Unfit::Damaged => false,
@@ -36,6 +38,7 @@ impl fmt::Display for Unfit {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Unfit::Module(name) => write!(f, "keys of the module {name}"),
+            Unfit::Array => write!(f, "arrays"),
             Unfit::Database => write!(f, "databases above {}", DATABASES - 1),
             Unfit::Command(name) => write!(f, "the command {name}"),
             Unfit::Type(code) => write!(f, "RESTORE of the unknown type {code}"),

@@ -44,7 +44,11 @@ impl Command {
             let is_for_data = |parsed| !matches!(parsed, Parsed::ForNode) || matches!(command.row.cmd, Cmd::Scripts(_));
             command.parse().is_ok_and(is_for_data)
         });
-        (!fits).then(|| Unfit::Command(shown(&self.words[0].to_ascii_uppercase())))
+        // Only the commands of arrays start with these letters.
+        (!fits).then(|| match self.words[0].to_ascii_uppercase() {
+            name if name.starts_with(b"AR") => Unfit::Array,
+            name => Unfit::Command(shown(&name)),
+        })
     }
 
     fn payload(&self) -> Option<&[u8]> {
