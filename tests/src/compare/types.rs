@@ -250,6 +250,7 @@ pub(super) const WORK_QUEUES: Family = Family {
         "xinfo groups $",
         "xadd $ idmp,CONSUMER,COUNT|idmpauto,CONSUMER NEXT field V",
         "xadd spare idmp CONSUMER COUNT * f V; xadd spare idmpauto CONSUMER * f COUNT; xlen spare",
+        "del spare; xadd spare 9999999999999-1 f V; xidmprecord spare CONSUMER COUNT 9999999999999-1|ID; del spare",
         "xcfgset spare idmp-maxsize,COUNT|idmp-duration,1000|idmp-duration,x|",
     ],
     ..STREAMS

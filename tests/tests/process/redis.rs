@@ -76,13 +76,14 @@ fn keys_access_and_categories_are_those_of_redis() {
 }
 
 /// Commands that work, but not as in Redis.
-const DIFFERENT: [(&str, &str); 12] = [
+const DIFFERENT: [(&str, &str); 13] = [
     ("acl|load", "refused: SIGHUP reads the file"),
     ("acl|save", "does nothing, because each change is stored; an error without `data_dir`"),
     ("bgsave lastsave save", "concerns a [backup](backups.md) of the cluster in this node's `backup_dir`"),
     ("sync replconf", "only for a [backup](backups.md), and not for replicas"),
     ("client|no-evict client|no-touch asking readonly readwrite", "accepted without effect"),
     ("hotkeys", "another command, which needs no start"),
+    ("lmovem", "as in Redis 8.10, but there is no `BLMOVEM`"),
     ("memory|stats", "fewer fields"),
     ("object|encoding", "lists and sets are never a `listpack`"),
     ("object|freq", "counts the last ten seconds, at this node"),
@@ -97,7 +98,7 @@ const MISSING: [(&str, &str); 10] = [
     ("v", "vector sets are no type of Crema"),
     ("module", "Crema has no modules"),
     ("cluster| failover replicaof slaveof trimslots", "Crema places its shards itself"),
-    ("psync restore-asking xidmprecord", "for the replication of Redis"),
+    ("psync restore-asking", "for the replication of Redis"),
     ("bgrewriteaof config|rewrite", "Crema stores each change itself"),
     ("migrate", "use `crema import`"),
     ("swapdb", "not yet"),

@@ -98,6 +98,8 @@ pub const OFFER_VERSION: u32 = 16;
 pub const UPLOAD_REPORT_VERSION: u32 = 16;
 /// RESTORE, and ZADD with many members, keep the scores of -0 that Redis keeps.
 pub const NEGATIVE_ZERO_VERSION: u32 = 16;
+/// The first one with all that Redis 8.10 sends to a replica: hashes with templates in RESTORE, LMOVEM and XIDMPRECORD.
+pub const REDIS_8_10_VERSION: u32 = 17;
 
 /// For the tables of operations and commands, which do not compile with another number.
 pub(crate) const fn known(version: u32) -> u32 {

@@ -92,6 +92,10 @@ impl Restore<'_> {
         self.payload.starts_with(&[types::STRING])
     }
 
+    pub(super) fn has_template(&self) -> bool {
+        self.payload.first().copied().is_some_and(types::has_template)
+    }
+
     pub(super) fn write(&self, state: &mut State<'_>, budget: &mut Budget) -> Result<Reply, OpError> {
         let expiry = state.time.of_value(self.expire)?;
         // A short payload can expand to much memory.

@@ -105,6 +105,7 @@ impl<'a> Op<'a> {
     pub fn needs_version(&self) -> u32 {
         let of_content = match self {
             Op::Expire(expire) if expire.cond == ExpireCond::IfSomeAndLess => 3,
+            Op::Restore(restore) if restore.has_template() => crate::version::REDIS_8_10_VERSION,
             _ if self.longest_value() > PLAIN_VALUE_BYTES => crate::version::LARGE_VERSION,
             Op::Restore(restore) if !restore.is_string() => 6,
             Op::ReadCollections(collections::ReadCollections(command))

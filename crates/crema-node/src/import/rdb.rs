@@ -250,9 +250,7 @@ impl<'a, R: BufRead> Reader<'a, R> {
     fn knows(&self, code: u8) -> bool {
         match code {
             MODULE_VALUE => true,
-            ARRAY | TEMPLATE_LISTPACK | LISTPACK_BY_ID | TEMPLATE_STRINGS | STRINGS_BY_ID => {
-                self.flavour == Flavour::Redis
-            }
+            ARRAY | LISTPACK_BY_ID | STRINGS_BY_ID => self.flavour == Flavour::Redis,
             _ => self.flavour.has_type(code),
         }
     }

@@ -15,8 +15,7 @@ const ABSENT: &str = "\
     commandlog config|rewrite debug failover hotkeys|get hotkeys|reset hotkeys|start \
     hotkeys|stop latency|graph lolwut memory|malloc-stats memory|purge migrate \
     pfdebug pfselftest psync replicaof restore-asking script|debug slaveof \
-    swapdb trimslots vadd vcard vdim vemb vgetattr vinfo vismember vlinks vrandmember vrange vrem vsetattr vsim \
-    xidmprecord";
+    swapdb trimslots vadd vcard vdim vemb vgetattr vinfo vismember vlinks vrandmember vrange vrem vsetattr vsim";
 
 /// `name` is in lower case. It can have a subcommand or a first argument. The commands of modules have a dot.
 pub(super) fn is_absent(name: &[u8]) -> bool {

@@ -3,7 +3,7 @@
 //! A line is one request. Its commands are separated by `;`. Words that start with `!` stand for what no Redis command
 //! says: see [`Recorder::line`] and [`Recorder::inner_op`]. `$last` is the last reply that was a string.
 
-use super::{START, apply, empty_shard, hex, words};
+use super::{START, apply, empty_shard, hex, unhex, words};
 use crate::sim::scripts::run_job;
 use bytes::Bytes;
 use crema_core::command::search::Wants;
@@ -96,6 +96,8 @@ impl Recorder {
                 self.now.0 += number::<u64>(ms);
                 self.append(encode_advance(self.now));
             }
+            // Afterwards, `$last` is these bytes.
+            ["!bytes", digits] => self.last_string = unhex(digits).expect("hexadecimal"),
             ["!open-session"] => self.open_session(),
             ["!retry"] => self.append(self.last_entry.clone()),
             ["!resend"] => self.append(self.last_request.clone()),

@@ -64,6 +64,20 @@ fn values_and_lifetimes_travel_with_and_without_a_replica_at_the_coordinator() {
 }
 
 #[test]
+fn lmovem_gives_the_same_lists_between_two_shards_as_in_one() {
+    let mut s = four_shards(3, 3);
+    for ends in ["left left", "left right", "right left", "right right"] {
+        for options in ["", " count 2 obo", " count 9 bulk", " exactly 2 bulk", " exactly 4 obo", " count 0 obo"] {
+            let [across, within] = ["d", "{b}d"].map(|to| {
+                let moved = format!("lmovem b {to} {ends}{options}; lrange b 0 -1; lrange {to} 0 -1");
+                s.reply_to(NodeId(2), &format!("rpush b 1 2 3; rpush {to} x; {moved}; del b {to}"))
+            });
+            assert!(across == within && across.starts_with("*6 :3 :1 "), "{ends}{options}: {across} and {within}");
+        }
+    }
+}
+
+#[test]
 fn a_lost_shard_fails_only_the_requests_that_need_it() {
     let mut s = four_shards(4, 1);
     let (coordinator, lost) = (s.leader(), s.world.leader(ShardId(3)).unwrap());

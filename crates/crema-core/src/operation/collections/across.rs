@@ -10,7 +10,7 @@ use crate::operation::inspect::{Inspect, Property};
 use crate::operation::keys::{Exists, Type};
 use crate::reply::Reply;
 use crate::resp::{encode, read};
-use crate::syntax::OwnedArgs;
+use crate::syntax::{OwnedArgs, parse_i64};
 use crate::version::LogVersion;
 use bytes::BytesMut;
 
@@ -18,6 +18,8 @@ use bytes::BytesMut;
 const MAX_EARLIER_STREAMS_BYTES: usize = PLAIN_REPLY_BYTES / 32;
 /// An estimate for streams, with a margin.
 const REPLY_PER_STORED_BYTE: usize = 4;
+/// Most elements of one push. The arguments of a command have a limit.
+const PUSHED_AT_ONCE: usize = 1024;
 
 /// The write sets of a cross-shard transaction. After a limit, each reply is an error.
 pub(crate) trait WriteSets {
@@ -44,6 +46,7 @@ pub(crate) fn execute(command: Command<'_>, write_sets: &dyn WriteSets) -> Optio
     let reply = match name {
         "lmove" | "blmove" => move_element(command, args, [args.get(3), args.get(4)], write_sets),
         "rpoplpush" | "brpoplpush" => move_element(command, args, [b"right", b"left"], write_sets),
+        "lmovem" => move_elements(command, args, write_sets),
         "smove" => move_member(command, args, write_sets),
         "xread" | "xreadgroup" => read_streams(command, write_sets),
         _ => return pop_first(command, write_sets, |only| write_sets.execute_one(only.into())),
@@ -107,6 +110,39 @@ fn move_element(command: Command<'_>, args: Args<'_>, ends: [&[u8]; 2], write_se
         call(command, &[if to_right { b"rpush" } else { b"lpush" }, args.get(2), element], write_sets)?;
     }
     Ok(popped)
+}
+
+/// LMOVEM.
+fn move_elements(command: Command<'_>, args: Args<'_>, write_sets: &dyn WriteSets) -> Moved {
+    check_types(command, ValueType::LIST, write_sets)?;
+    let is = |position, word: &str| args.get(position).eq_ignore_ascii_case(word.as_bytes());
+    let (from_right, to_right) = (is(3, "right"), is(4, "right"));
+    let count: &[u8] = if args.len() > 5 { args.get(6) } else { b"1" };
+    if is(5, "exactly")
+        && let Reply::Int(len) = call(command, &[b"llen", args.get(1)], write_sets)?
+        && Some(len) < parse_i64(count)
+    {
+        return Ok(write_sets.without_keys(command.into()));
+    }
+    let popped = call(command, &[if from_right { b"rpop" } else { b"lpop" }, args.get(1), count], write_sets)?;
+    let Reply::Encoded(resp) = &popped else { return Ok(popped) };
+    let bulk = |item| if let read::Item::Bulk(element) = item { Some(element) } else { None };
+    let mut elements = Vec::from_iter(read::items(resp).filter_map(bulk));
+    if is(7, "bulk") && from_right == to_right {
+        elements.reverse();
+    }
+    let push: [&[u8]; 2] = [if to_right { b"rpush" } else { b"lpush" }, args.get(2)];
+    for chunk in elements.chunks(PUSHED_AT_ONCE) {
+        call(command, &[&push[..], chunk].concat(), write_sets)?;
+    }
+    // The reply has the order of the destination.
+    if !to_right {
+        elements.reverse();
+    }
+    let mut reply = BytesMut::new();
+    encode::array(&mut reply, elements.len());
+    elements.iter().for_each(|element| encode::bulk(&mut reply, element));
+    Ok(Reply::Encoded(reply.freeze()))
 }
 
 fn move_member(command: Command<'_>, args: Args<'_>, write_sets: &dyn WriteSets) -> Moved {

@@ -5,6 +5,8 @@ use super::*;
 
 const LIST: ValueType = ValueType::LIST;
 const ENDS: [&str; 2] = ["left", "right"];
+/// The scratch memory of a copied element, beside its bytes.
+const COPY_BYTES: usize = 48;
 
 #[rustfmt::skip]
 pub(super) const ROWS: &[Row] = &[
@@ -45,6 +47,8 @@ pub(super) const ROWS: &[Row] = &[
         .blocks(|c| c.waits(moving(End::parse(c, 3)?, End::parse(c, 4)?), 1..2, 5)),
     write(6, "brpoplpush", 4, DENYOOM | HANDS_OVER | TAKES, "2.2.0", "RPOPLPUSH, or wait for an element", blocking)
         .and(INSERTS, At::only(2)).returns_values().blocks(|c| c.waits(moving(End::Right, End::Left), 1..2, 3)),
+    write(17, "lmovem", -5, DENYOOM | HANDS_OVER | TAKES, "8.10.0", "Move several elements to another list", lmovem)
+        .and(INSERTS, At::only(2)).returns_values(),
 ];
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -215,6 +219,49 @@ fn move_element(call: &mut Call<'_>, db: &mut Writing<'_, '_>, from: End, to: En
     })
 }
 
+/// Replies with the elements in their new order. BULK keeps their order. OBO takes them all, and then pushes one by one.
+fn lmovem(call: &mut Call<'_>, db: &mut Writing<'_, '_>) -> Done {
+    let (from, to) = (End::parse(call, 3)?, End::parse(call, 4)?);
+    let (is_exact, count, is_bulk) = match call.args.len() {
+        5 => (false, 1, true),
+        8 => (
+            call.is_second(5, ["count", "exactly"])?,
+            call.at_least(6, 1, "count should be greater than 0")?,
+            call.is_second(7, ["obo", "bulk"])?,
+        ),
+        _ => return Err(SYNTAX),
+    };
+    let source = db.read().get(call.arg(1), LIST)?;
+    if !source.is_empty() {
+        db.read().get(call.arg(2), LIST)?;
+    }
+    let taken = from.ranks(&source, count);
+    if taken.is_empty() || is_exact && taken.len() < count {
+        call.out.nil_array();
+        return Ok(());
+    }
+    call.work.lookups(taken.len())?;
+    let mut elements = Vec::new();
+    call.out.array(taken.len());
+    for item in source.range(taken.clone()).directed(from == to && !is_bulk) {
+        reply_elements(call, [Item::plain(item.value)].into_iter())?;
+        call.work.scratch.hold(COPY_BYTES + item.value.len())?;
+        elements.push(item.value.to_vec());
+    }
+    drop(source);
+    // The push comes first, so a list that is its own target never becomes empty.
+    db.update(call.arg(2), LIST, to.push_event(), |target| {
+        let ranks = to.ranks(target, 0).start..;
+        elements.iter().zip(ranks).for_each(|(element, rank)| target.insert(rank, Item::plain(element)));
+        Ok(())
+    })?;
+    let shift = if call.arg(1) == call.arg(2) && to == End::Left { elements.len() } else { 0 };
+    db.update(call.arg(1), LIST, from.pop_event(), |source| {
+        source.remove(taken.start + shift..taken.end + shift);
+        Ok(())
+    })
+}
+
 /// Finds elements with a value.
 struct Search<'a> {
     value: &'a [u8],
@@ -374,6 +421,50 @@ mod tests {
              ltrim l 1 -2 -> OK
              lpop l 5 -> [y a]
              exists l -> 0",
+        );
+    }
+
+    /// As its documentation says: <https://redis.io/docs/latest/commands/lmovem/>.
+    #[test]
+    fn lmovem_keeps_the_order_unless_it_pushes_one_by_one_at_the_same_end() {
+        for (options, moved, source, target, own) in [
+            ("left left count 2 obo", "2 1", "3 4", "2 1 x", "2 1 3 4"),
+            ("left left count 2 bulk", "1 2", "3 4", "1 2 x", "1 2 3 4"),
+            ("right right count 2 obo", "4 3", "1 2", "x 4 3", "1 2 4 3"),
+            ("right right exactly 2 bulk", "3 4", "1 2", "x 3 4", "1 2 3 4"),
+            ("left right count 3 obo", "1 2 3", "4", "x 1 2 3", "4 1 2 3"),
+            ("right left count 3 obo", "2 3 4", "1", "2 3 4 x", "2 3 4 1"),
+            ("right left count 9 bulk", "1 2 3 4", "", "1 2 3 4 x", "1 2 3 4"),
+            ("left right", "1", "2 3 4", "x 1", "2 3 4 1"),
+        ] {
+            Shard::new().expect(&format!(
+                "rpush a 1 2 3 4 -> 4
+                 rpush b x -> 1
+                 lmovem a b {options} -> [{moved}]
+                 lrange a 0 -1 -> [{source}]
+                 lrange b 0 -1 -> [{target}]
+                 rpush own 1 2 3 4 -> 4
+                 pexpire own 500 -> 1
+                 lmovem own own {options} -> [{moved}]
+                 lrange own 0 -1 -> [{own}]
+                 pttl own -> 500"
+            ));
+        }
+    }
+
+    #[test]
+    fn lmovem_moves_all_that_it_must_or_nothing() {
+        Shard::new().expect(
+            "rpush l a b -> 2
+             set text x -> OK
+             lmovem l to left left exactly 3 bulk -> nil
+             lmovem absent text left left -> nil
+             lmovem l text left left count 2 bulk -> WrongType
+             lmovem l to left left count 0 bulk -> ERR count should be greater than 0
+             lmovem l to left left count 2 -> ERR syntax error
+             lmovem l to left left count 2 other -> ERR syntax error
+             exists to -> 0
+             lrange l 0 -1 -> [a b]",
         );
     }
 

@@ -50,7 +50,7 @@ impl Flavour {
         match code {
             STRING..=SORTED_SET | HASH_ZIPMAP..=STREAM_7_2 => true,
             VALKEY_EXPIRING_HASH => self == Flavour::Valkey,
-            EXPIRING_HASH..=STREAM_8_8 => self == Flavour::Redis,
+            EXPIRING_HASH..=STREAM_8_8 | TEMPLATE_LISTPACK | TEMPLATE_STRINGS => self == Flavour::Redis,
             _ => false,
         }
     }

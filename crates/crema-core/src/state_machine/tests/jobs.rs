@@ -140,6 +140,7 @@ fn line() -> impl Strategy<Value = String> {
         "rpush K * x",
         "lpush K y *",
         "lmove K L left right",
+        "lmovem K L left left count 2 obo",
         "ltrim K 1 -1",
         "lrem K 0 absent",
         "lpos K x",

@@ -6,21 +6,21 @@ use crate::import::templates;
 use crate::import::unfit::Unfit;
 use crema_core::WallTime;
 use crema_core::operation::collections::summary::summarise;
-use crema_core::operation::rdb::{self, types::has_template};
+use crema_core::operation::rdb;
 
 /// The same value in a form that the nodes of each release take: with an old version, a checksum, and no template.
 /// `None` if it is damaged or unknown, or if a conversion needs more than `max_bytes`.
 pub(super) fn portable(payload: &[u8], max_bytes: usize) -> Option<Vec<u8>> {
     let (flavour, body) = rdb::open(payload)?;
     let body = without_metadata(body).ok()?;
-    body.first().filter(|code| flavour.has_type(**code) || has_template(**code))?;
+    body.first().filter(|code| flavour.has_type(**code))?;
     templates::plain(body.to_vec(), max_bytes).ok().map(rdb::finish)
 }
 
 /// Why RESTORE would refuse it. The checksum can be missing, so only the value itself shows damage.
 pub(super) fn unfit(payload: &[u8]) -> Option<Unfit> {
     match rdb::open(payload) {
-        Some((flavour, [code, ..])) if !flavour.has_type(*code) && !has_template(*code) => Some(Unfit::Type(*code)),
+        Some((flavour, [code, ..])) if !flavour.has_type(*code) => Some(Unfit::Type(*code)),
         Some((_, body)) if summarise(0, body, WallTime(0)).is_some() => None,
         _ => Some(Unfit::Damaged),
     }

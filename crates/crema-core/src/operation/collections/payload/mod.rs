@@ -18,7 +18,7 @@ use crate::LogVersion;
 use crate::operation::expiry::EntryTime;
 use crate::operation::rdb::file::Flavour;
 use crate::operation::rdb::types::*;
-use crate::version::NEGATIVE_ZERO_VERSION;
+use crate::version::{NEGATIVE_ZERO_VERSION, REDIS_8_10_VERSION};
 use body::{Body, Input};
 use packed::{Packed, Packing};
 use std::borrow::Cow;
@@ -107,6 +107,10 @@ pub(in crate::operation) fn decode(
 ) -> Done<Collection> {
     let mut input = Input { rest: body, max_string_bytes: version.max_value_bytes(), room, work };
     let [code] = input.array()?;
+    if has_template(code) && version.at_least(REDIS_8_10_VERSION) {
+        let plain = templates::read(code, &mut input)?;
+        return decode(&plain, time, version, room.saturating_sub(plain.len()), work);
+    }
     let collection = match kind_of(code, version) {
         Some(kind) => Builder {
             code,

@@ -67,6 +67,17 @@ fn the_types_of_redis_2_and_valkey_9_need_cluster_version_13() {
 }
 
 #[test]
+fn a_hash_with_a_template_needs_cluster_version_17() {
+    let (time, before) = (EntryTime::new(LogTime(1), 0), LogVersion::for_cluster(REDIS_8_10_VERSION - 1));
+    let bodies = Vec::from_iter(from_redis().map(|(_, hex)| from_hex(hex)).filter(|body| has_template(body[0])));
+    assert_eq!(bodies.len(), 4);
+    for body in bodies {
+        assert_eq!(restore_op(&body).needs_version(), REDIS_8_10_VERSION);
+        assert_eq!(decode(&body, time, before, usize::MAX, &mut Work::new(Work::MAX)).unwrap_err(), MALFORMED);
+    }
+}
+
+#[test]
 fn a_summary_ignores_the_encoding_but_not_the_content() {
     let summary = |hex, now| summary::summarise(1, &from_hex(hex), crate::WallTime(now)).unwrap();
     let (listpack, plain) =
@@ -110,6 +121,7 @@ fn duplicates_nan_and_empty_collections_change_nothing() {
         vec![LIST, 1, 0, 0],
         vec![SET, 2, 1, b'7', 0xc0, 7],
         vec![HASH, 2, 1, b'a', 0, 1, b'a', 0],
+        vec![TEMPLATE_STRINGS, 1, 2, 1, b'a', 1, b'a', 0, 0],
         [vec![SORTED_SET, 1], scored(f64::NAN)].concat(),
         [vec![SORTED_SET, 2], scored(1.0), scored(2.0)].concat(),
         from_hex("0181ffffffffffffffff00"),

@@ -86,6 +86,8 @@ pub(super) const ROWS: &[Row] = &[
     write(12, "xackdel", -6, FAST | UPDATES | DELETES, "8.2.0", "XACK and XDELEX", references::xackdel),
     write(12, "xnack", -7, FAST | UPDATES, "8.8.0", "Release pending entries for other consumers", claim::xnack),
     write(12, "xcfgset", -2, FAST | UPDATES, "8.6.0", "Set how long XADD detects repetitions", producers::xcfgset),
+    write(17, "xidmprecord", 5, DENYOOM | FAST | UPDATES, "8.6.2", "Give an entry a producer's name for it",
+        producers::xidmprecord),
 ];
 
 /// Log time in milliseconds. It has a sign, because XCLAIM and RESTORE can name a time before the log began.

@@ -102,10 +102,15 @@ impl Origin {
         stream.get(&key(BY_NAME, &[&self.producer, &self.name])).map(load)
     }
 
+    /// The ID of the entry with this origin, unless its name is too old.
+    fn recent_id(&self, stream: &Collection, now_ms: u64) -> Option<Id> {
+        let state = State::of(stream)?;
+        self.id(stream).filter(|id| *id >= state.first_id(now_ms))
+    }
+
     /// The ID of the earlier entry with this origin. Counts the repetition.
     pub(super) fn repeats(&self, stream: &mut Collection, now_ms: u64) -> Option<Id> {
-        let state = State::of(stream)?;
-        let id = self.id(stream).filter(|id| *id >= state.first_id(now_ms))?;
+        let (id, state) = (self.recent_id(stream, now_ms)?, State::of(stream)?);
         State { repeated: state.repeated.saturating_add(1), ..state }.save(stream);
         Some(id)
     }
@@ -209,6 +214,31 @@ pub(super) fn info(stream: &Collection, now_ms: u64) -> Vec<(&'static str, i64)>
         ("iids-added", state.added),
         ("iids-duplicates", state.repeated),
     ]
+}
+
+/// Redis writes this command when it rewrites an append-only file.
+pub(super) fn xidmprecord(call: &mut Call<'_>, db: &mut Writing<'_, '_>) -> Done {
+    let (id, now_ms) = (Id::parse(call.arg(4))?, wall_ms(db.time()) as u64);
+    let origin = match (call.arg(2), call.arg(3)) {
+        ([], _) => return Err("producer ID must be non-empty".into()),
+        (_, []) => return Err("idempotent ID must be non-empty".into()),
+        (producer, name) => Origin::new(producer, Some(name), std::iter::empty(), &mut call.work)?,
+    };
+    db.update(call.arg(1), STREAM, None, |stream| {
+        if stream.is_empty() {
+            return Err("no such key".into());
+        }
+        if entries::find(stream, id, &mut call.work)?.is_none() {
+            return Err("No such message in stream".into());
+        }
+        match origin.recent_id(stream, now_ms) {
+            None => origin.record(stream, id, now_ms),
+            Some(known) if known == id => {}
+            Some(_) => return Err("IID already exists for this producer with a different stream ID".into()),
+        }
+        call.out.ok();
+        Ok(())
+    })
 }
 
 /// A changed limit removes all names.

@@ -218,6 +218,24 @@ fn a_producer_s_names_end_with_their_time_or_their_number_and_leave_no_items() {
 }
 
 #[test]
+fn xidmprecord_names_an_existing_entry_once() {
+    let mut shard = Shard::new();
+    shard.expect(
+        "xidmprecord s p a 1000000-0 -> ERR no such key
+         xadd s * f v -> 1000000-0
+         xadd s * f v -> 1000000-1
+         xidmprecord s p a 1000000-2 -> ERR No such message in stream
+         xidmprecord s p a 1000000-0 -> OK
+         xidmprecord s p a 1000000-0 -> OK
+         xidmprecord s p a 1000000-1 -> ERR IID already exists for this producer with a different stream ID
+         xadd s idmp p a * f v -> 1000000-0",
+    );
+    assert!(shard.run("xinfo stream s").contains("pids-tracked 1 iids-tracked 1 iids-added 1 iids-duplicates 1"));
+    shard.now += 100_001;
+    shard.expect("xadd s * f v -> 1100001-0\nxidmprecord s p a 1100001-0 -> OK\nxadd s idmp p a * f v -> 1100001-0");
+}
+
+#[test]
 fn the_lag_of_a_group_is_never_outdated_or_negative() {
     with_pending(1).expect(
         "xadd s 2 f v -> 2-0
