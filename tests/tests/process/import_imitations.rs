@@ -2,7 +2,7 @@
 
 use super::import::{ends, import, spawn_import, wait_for_line};
 use super::{client, dialogue};
-use crema_tests::process::resp::encode;
+use crema_tests::process::resp::{Value, encode};
 use crema_tests::process::{Cluster, Keeps, turn};
 use rustix::process::Signal;
 use std::io::{BufRead, BufReader, Write};
@@ -94,7 +94,7 @@ fn a_scan_reads_a_hash_with_a_template_and_names_a_key_of_an_unknown_type() {
 }
 
 #[test]
-fn redis_8_10_is_followed() {
+fn redis_8_10_is_followed_and_restore_takes_its_payloads() {
     let _turn = turn().unwrap();
     let cluster = Cluster::ready_keeping(Keeps::Memory, 1, 4, &[]).unwrap();
     // A template, and a hash that names it.
@@ -102,6 +102,8 @@ fn redis_8_10_is_followed() {
     let mut commands = Vec::new();
     encode(&[b"RESTORE", b"new", b"0", &payload(TEMPLATE_HASH), b"REPLACE"], &mut commands);
     encode(&[b"HINCRBY", b"old", b"a", b"1"], &mut commands);
+    encode(&[b"RPUSH", b"queue", b"1", b"2", b"3"], &mut commands);
+    encode(&[b"LMOVEM", b"queue", b"active", b"left", b"left", b"EXACTLY", b"2", b"BULK"], &mut commands);
     let info = format!("role:master\r\nmaster_replid:id\r\nmaster_repl_offset:{}\r\n", commands.len());
     let head = format!("+FULLRESYNC id 0\r\n${}\r\n", file.len());
     let source = imitate(move |command| match command {
@@ -113,5 +115,9 @@ fn redis_8_10_is_followed() {
     wait_for_line(&follow, "To switch", 1);
     follow.signal(Signal::INT).unwrap();
     ends(follow, 0, "Switch now:");
-    dialogue(&mut client(&cluster, 1), "HGETALL old -> [a 3 bb y]\nHGETALL new -> [a 1 bb x]");
+    let mut c = client(&cluster, 1);
+    dialogue(&mut c, "HGETALL old -> [a 3 bb y]\nHGETALL new -> [a 1 bb x]\nLRANGE active 0 -1 -> [1 2]");
+
+    assert_eq!(c.words(&[&b"RESTORE"[..], b"own", b"0", &payload(TEMPLATE_HASH)]).unwrap(), Value::ok());
+    dialogue(&mut c, "HGETALL own -> [a 1 bb x]");
 }

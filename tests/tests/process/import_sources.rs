@@ -205,3 +205,24 @@ fn arrays_are_named_and_left_out_only_with_a_flag() {
         dialogue(&mut c, "KEYS * -> [k]");
     }
 }
+
+#[test]
+fn a_producer_s_retry_adds_no_entry_after_an_import_of_a_rewritten_append_only_file() {
+    let _turn = turn().unwrap();
+    let flags = ["--appendonly", "yes", "--appendfsync", "always", "--aof-use-rdb-preamble", "no"];
+    let Some((redis, mut r)) = start_redis(&flags) else { return };
+    let (cluster, mut c) = one_node(&[]);
+    run_all(&mut r, "XADD s * f 0\nXCFGSET s IDMP-DURATION 86400");
+    let before = r.call("XADD s IDMP p before * f 1").unwrap();
+    run_all(&mut r, "BGREWRITEAOF");
+    until_reply_has(&mut r, "INFO persistence", "aof_rewrite_in_progress:0");
+    let after = r.call("XADD s IDMP p after * f 2").unwrap();
+    run_all(&mut r, "XADD empty IDMP p trimmed MAXLEN 0 * f 3");
+    let dir = redis.dir().join("appendonlydir");
+    assert!(std::fs::read_to_string(dir.join("appendonly.aof.2.base.aof")).unwrap().contains("XIDMPRECORD"));
+
+    import(&cluster, &[dir.to_str().unwrap()], 0, "Repeated");
+    expect(&mut c, "XADD s IDMP p before * f 1", before);
+    expect(&mut c, "XADD s IDMP p after * f 2", after);
+    dialogue(&mut c, "XLEN s -> 3\nEXISTS empty -> 1");
+}

@@ -14,6 +14,8 @@ pub(crate) enum Unfit {
     Database,
     /// A command with this name that Crema lacks or refuses.
     Command(String),
+    /// A command with this name that needs a later cluster version.
+    Newer(String),
     /// A payload of RESTORE with this type.
     Type(u8),
     LongName,
@@ -29,7 +31,7 @@ impl Unfit {
             Unfit::Module(_) | Unfit::Array | Unfit::Database => true,
             // By convention, the commands of modules have a dot.
             Unfit::Command(name) => name.contains('.'),
-            Unfit::Type(_) | Unfit::LongName | Unfit::Larger(_) | Unfit::Damaged => false,
+            Unfit::Newer(_) | Unfit::Type(_) | Unfit::LongName | Unfit::Larger(_) | Unfit::Damaged => false,
         }
     }
 }
@@ -41,6 +43,7 @@ impl fmt::Display for Unfit {
             Unfit::Array => write!(f, "arrays"),
             Unfit::Database => write!(f, "databases above {}", DATABASES - 1),
             Unfit::Command(name) => write!(f, "the command {name}"),
+            Unfit::Newer(name) => write!(f, "the command {name} before `crema upgrade finalize`"),
             Unfit::Type(code) => write!(f, "RESTORE of the unknown type {code}"),
             Unfit::LongName => write!(f, "names of more than {MAX_KEY_BYTES} bytes"),
             Unfit::Larger(most) => write!(f, "more than {} in one key or command", units::bytes(*most as u64)),

@@ -1,5 +1,6 @@
 //! Reads the whole source before anything moves, and finds what the cluster cannot take.
 
+use super::commands::{NAMES_ARE_LOST, Target};
 use super::files::{Item, Part};
 use super::{Done, counted, failed, progress};
 use crate::cli::ask::fetch;
@@ -14,7 +15,7 @@ use crate::import::rdb::Record;
 use crate::import::unfit::Unfit;
 use crate::units;
 use crema_core::limits::DATABASES;
-use crema_core::version::LARGE_VERSION;
+use crema_core::version::{CLUSTER_VERSION, LARGE_VERSION};
 use serde::de::DeserializeOwned;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -31,7 +32,7 @@ pub(super) struct Capacity {
     /// Bytes of data that a node can hold, and that it holds.
     most_bytes: u64,
     used_bytes: u64,
-    pub(super) request_bytes: usize,
+    request_bytes: usize,
     /// Most bytes of a value for RESTORE, also when the node has filled up.
     pub(super) whole_bytes: usize,
     pub(super) keys: u64,
@@ -72,6 +73,11 @@ impl Capacity {
         needs_version(self.version, least)
     }
 
+    pub(super) fn target(&self) -> Target {
+        let version = if self.version == 0 { CLUSTER_VERSION } else { self.version };
+        Target { request_bytes: self.request_bytes, version }
+    }
+
     pub(super) fn key_bytes(&self) -> usize {
         memory::key_bytes(self.most_bytes)
     }
@@ -101,6 +107,7 @@ pub(super) struct Survey {
     /// Commands would give wrong results without something that does not fit.
     pub(super) has_gaps: bool,
     modules: BTreeSet<String>,
+    loses_names: bool,
 }
 
 impl Survey {
@@ -134,7 +141,9 @@ impl Survey {
             Item::Commands(commands) => {
                 for command in commands {
                     self.commands += 1;
-                    if let Some(why) = command.unfit(capacity.request_bytes) {
+                    if command.is_left_out(capacity.target()) {
+                        self.loses_names = true;
+                    } else if let Some(why) = command.unfit(capacity.target()) {
                         self.add_unfit(why, command.words.into_iter().nth(1).unwrap_or_default());
                     }
                 }
@@ -198,6 +207,7 @@ impl Survey {
             let names = Vec::from_iter(self.modules.iter().map(String::as_str)).join(", ");
             lines.push(format!("Modules have stored data beside the keys, such as indexes. It is left out: {names}."));
         }
+        lines.extend(self.loses_names.then(|| NAMES_ARE_LOST.to_owned()));
         let unfit = self.unfit.iter();
         lines.extend(unfit.map(|(why, (count, key))| format!("Does not fit: {why} ({count}, first {}).", shown(key))));
         lines.join("\n")

@@ -6,12 +6,26 @@ use crate::import::unfit::Unfit;
 use crema_core::command::{Caller, Cmd, OwnedArgs, Parsed, prepare};
 use crema_core::limits::{DATABASES, MAX_ARGUMENTS, MAX_REQUEST_BYTES};
 use crema_core::syntax::parse_i64;
+use crema_core::version::{CLUSTER_VERSION, REDIS_8_10_VERSION};
 use std::io::{self, BufRead};
 
 /// For the line before a word, and the line end after it.
 const WORD_BYTES: usize = 16;
 /// Its position among the words of RESTORE.
 const PAYLOAD: usize = 3;
+
+/// For [`Command::is_left_out`].
+pub(super) const NAMES_ARE_LOST: &str = "warning: streams forget the names of `XADD … IDMP` that arrive as commands, so a \
+    producer's retry adds a second entry. To keep them, run `crema upgrade finalize` before the import.";
+
+/// Which commands the cluster takes.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Target {
+    /// Most bytes of one.
+    pub(super) request_bytes: usize,
+    /// The cluster version.
+    pub(super) version: u32,
+}
 
 /// The name, and then the arguments.
 pub(super) type Words = Vec<Vec<u8>>;
@@ -29,9 +43,9 @@ impl Command {
     }
 
     /// Why Crema cannot execute it. A file must not change users or settings, so only commands on data pass.
-    pub(super) fn unfit(&self, most_bytes: usize) -> Option<Unfit> {
-        if self.words.iter().map(|word| word.len() + WORD_BYTES).sum::<usize>() > most_bytes {
-            return Some(Unfit::Larger(most_bytes));
+    pub(super) fn unfit(&self, Target { request_bytes, version }: Target) -> Option<Unfit> {
+        if self.words.iter().map(|word| word.len() + WORD_BYTES).sum::<usize>() > request_bytes {
+            return Some(Unfit::Larger(request_bytes));
         }
         let Some(db) = u8::try_from(self.db).ok().filter(|db| *db < DATABASES) else {
             return Some(Unfit::Database);
@@ -40,15 +54,24 @@ impl Command {
             return Some(why);
         }
         let args = OwnedArgs::new(self.words.iter().map(Vec::as_slice));
-        let fits = prepare(args.args(), Caller { db, ..Caller::default() }).is_ok_and(|command| {
-            let is_for_data = |parsed| !matches!(parsed, Parsed::ForNode) || matches!(command.row.cmd, Cmd::Scripts(_));
-            command.parse().is_ok_and(is_for_data)
-        });
-        // Only the commands of arrays start with these letters.
-        (!fits).then(|| match self.words[0].to_ascii_uppercase() {
+        let fits = |version| {
+            prepare(args.args(), Caller { db, version, ..Caller::default() }).is_ok_and(|command| {
+                let is_for_data =
+                    |parsed| !matches!(parsed, Parsed::ForNode) || matches!(command.row.cmd, Cmd::Scripts(_));
+                command.parse().is_ok_and(is_for_data)
+            })
+        };
+        (!fits(version)).then(|| match self.words[0].to_ascii_uppercase() {
+            name if fits(CLUSTER_VERSION) => Unfit::Newer(shown(&name)),
+            // Only the commands of arrays start with these letters.
             name if name.starts_with(b"AR") => Unfit::Array,
             name => Unfit::Command(shown(&name)),
         })
+    }
+
+    /// Whether the import goes on without it, although it does not fit. No key or entry depends on it.
+    pub(super) fn is_left_out(&self, target: Target) -> bool {
+        target.version < REDIS_8_10_VERSION && self.is(&["xidmprecord"])
     }
 
     fn payload(&self) -> Option<&[u8]> {
@@ -64,19 +87,19 @@ impl Command {
         self
     }
 
-    /// Removes the options that Redis accepts only from its primary:
-    /// - It adds the ID that it has chosen to `XADD … IDMP`. A duplicate has added nothing, but comes, too, with `*`.
+    /// Adds itself without the options that Redis accepts only from its primary:
+    /// - It adds the ID that it has chosen to `XADD … IDMP`, so XIDMPRECORD must store the name. A duplicate has added
+    ///   nothing, but comes, too, with `*`.
     /// - It turns `~` into `=` with the result of the trim, and keeps `LIMIT`.
-    fn for_client(mut self) -> Option<Command> {
-        let (mut position, mut has_producer) = (2, false);
+    fn add_for_client(mut self, commands: &mut Vec<Command>) {
+        let (mut position, mut origin) = (2, Words::new());
         let (mut is_approximate, mut limits) = (false, Vec::new());
         while let Some(word) = self.words.get(position).filter(|_| self.is(&["xadd", "xtrim"])) {
             let next = self.words.get(position + 1).map_or(&[][..], Vec::as_slice);
             let end = |len| self.words.len().min(position + len);
             match &word.to_ascii_lowercase()[..] {
                 name @ (b"idmp" | b"idmpauto") => {
-                    has_producer = true;
-                    self.words.drain(position..end(if name == b"idmp" { 3 } else { 2 }));
+                    origin = self.words.drain(position..end(if name == b"idmp" { 3 } else { 2 })).collect();
                 }
                 b"maxlen" | b"minid" => {
                     is_approximate = next == b"~";
@@ -87,12 +110,21 @@ impl Command {
                     position += 2;
                 }
                 b"nomkstream" | b"keepref" | b"delref" | b"acked" => position += 1,
-                b"*" if has_producer => return None,
+                b"*" if !origin.is_empty() => return,
                 _ => break,
             }
         }
+        // IDMPAUTO has no name: each server derives its own from the entry.
+        let record = match (&origin[..], self.words.get(position)) {
+            ([_, producer, name], Some(id)) => {
+                let words: [&[u8]; 5] = [b"XIDMPRECORD", &self.words[1], producer, name, id];
+                Some(Command { db: self.db, words: words.map(Vec::from).into() })
+            }
+            _ => None,
+        };
         limits.into_iter().rev().filter(|_| !is_approximate).for_each(|limit| drop(self.words.drain(limit)));
-        Some(self)
+        commands.push(self);
+        commands.extend(record);
     }
 }
 
@@ -120,7 +152,7 @@ impl Reader {
                 let number = command.words.get(1).and_then(|db| u64::try_from(parse_i64(db)?).ok());
                 db = number.ok_or_else(|| invalid("a SELECT has no number"))?;
             } else {
-                commands.extend(command.with_portable_payload(&mut room).for_client());
+                command.with_portable_payload(&mut room).add_for_client(&mut commands);
             }
             if !is_in_transaction {
                 // After a broken link, the whole transaction comes again.

@@ -87,7 +87,8 @@ fn attempt(import: &mut Import<'_>, primaries: &Primaries, roles: &[Primary<'_>]
         progress: roles.iter().map(Progress::new).collect(),
         stops: false.into(),
         is_partial: import.args.partial,
-        request_bytes: import.capacity.request_bytes,
+        target: import.capacity.target(),
+        has_lost_names: false.into(),
         is_cluster: primaries.slots.is_some(),
         tell: &tell,
     };

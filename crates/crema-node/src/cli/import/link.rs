@@ -1,7 +1,7 @@
 //! The link to one primary, as its replica. It puts the primary's commands into the backlog, and survives breaks.
 
 use super::backlog::{Backlog, Head};
-use super::commands::{Command, Reader};
+use super::commands::{Command, NAMES_ARE_LOST, Reader, Target};
 use super::failover::Primary;
 use super::fetch::{self, Answer, Position};
 use super::replay::Batch;
@@ -69,7 +69,9 @@ pub(super) struct Shared<'a> {
     pub(super) stops: AtomicBool,
     /// Commands that do not fit are left out.
     pub(super) is_partial: bool,
-    pub(super) request_bytes: usize,
+    pub(super) target: Target,
+    /// A link has printed [`NAMES_ARE_LOST`].
+    pub(super) has_lost_names: AtomicBool,
     pub(super) is_cluster: bool,
     /// Prints a line.
     pub(super) tell: &'a (dyn Fn(String) + Sync),
@@ -141,7 +143,13 @@ impl Link<'_> {
         if self.shared.is_cluster && command.is(&["restore-asking", "trimslots", "flushall", "flushdb"]) {
             return Err(failed(format!("{addr} has moved or flushed keys of its slots during the import: repeat it")));
         }
-        match command.unfit(self.shared.request_bytes) {
+        if command.is_left_out(self.shared.target) {
+            if !self.shared.has_lost_names.swap(true, SeqCst) {
+                (self.shared.tell)(NAMES_ARE_LOST.to_owned());
+            }
+            return Ok(false);
+        }
+        match command.unfit(self.shared.target) {
             // Each primary of a cluster gets the same functions.
             None => Ok(self.number == 0 || !command.is(&["function"])),
             Some(why) if !why.leaves_no_gap() => Err(failed(format!("{addr} has sent what Crema cannot take: {why}"))),

@@ -279,9 +279,7 @@ impl Import<'_> {
         for part in parts {
             part.read(&bar, self.capacity.key_bytes(), |item| {
                 let Item::Commands(commands) = item else { return Ok(()) };
-                for command in
-                    commands.into_iter().filter(|command| command.unfit(self.capacity.request_bytes).is_none())
-                {
+                for command in commands.into_iter().filter(|command| command.unfit(self.capacity.target()).is_none()) {
                     batch.push(command);
                     count += 1;
                 }

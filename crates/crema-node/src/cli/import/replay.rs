@@ -21,6 +21,9 @@ const MARKER: &[u8] = b"crema:import";
 const PREFIX: &str = "paused ";
 /// A batch ends after so many bytes.
 const BATCH_BYTES: usize = 256 * 1024;
+/// Errors of XIDMPRECORD that leave the entries right. The XADD before it has trimmed its own entry, or Redis has
+/// forgotten an earlier use of the name sooner than the cluster.
+const HARMLESS: [&str; 2] = ["ERR No such message in stream", "ERR IID already exists"];
 
 /// Commands that take effect together.
 #[derive(Debug, Default)]
@@ -42,10 +45,13 @@ impl Batch {
 
     /// The error, with the beginning of its command.
     fn first_failure(&self, results: &[Value]) -> Option<String> {
-        let (why, mut input) = (first_error(results)?, Input::new(&self.commands.bytes[..]));
-        let commands = std::iter::from_fn(|| reply(&mut input, 0).and_then(Value::array).ok());
-        let failed = commands.zip(results).find(|(_, result)| matches!(result, Value::Error(_)));
-        let words = failed.into_iter().flat_map(|(words, _)| words).take(2).filter_map(|word| word.text().ok());
+        let (position, why) = results.iter().enumerate().find_map(|(position, result)| match result {
+            Value::Error(why) if !HARMLESS.iter().any(|start| why.starts_with(*start)) => Some((position, why)),
+            _ => None,
+        })?;
+        let mut input = Input::new(&self.commands.bytes[..]);
+        let failed = std::iter::from_fn(|| reply(&mut input, 0).and_then(Value::array).ok()).nth(position);
+        let words = failed.into_iter().flatten().take(2).filter_map(|word| word.text().ok());
         Some(format!("{why}, for {}", shown(&Vec::from_iter(words).join(&b' '))))
     }
 

@@ -3,7 +3,7 @@
 mod fuzz;
 mod templates;
 
-use super::commands::Command;
+use super::commands::{Command, Target};
 use super::*;
 use crate::import::client::Pipeline;
 use crate::import::unfit::Unfit;
@@ -11,7 +11,11 @@ use clap::Parser;
 use crema_core::WallTime;
 use crema_core::operation::collections::summary::summarise;
 use crema_core::operation::rdb::crc64;
+use crema_core::version::{CLUSTER_VERSION, REDIS_8_10_VERSION};
 use std::io::Write;
+
+const TARGET: Target = Target { request_bytes: 999, version: CLUSTER_VERSION };
+const OLD_TARGET: Target = Target { version: REDIS_8_10_VERSION - 1, ..TARGET };
 
 /// After the header: an auxiliary field, data of a module, and keys of many types in two databases.
 const RECORDS: &[&[u8]] = &[
@@ -154,15 +158,16 @@ fn only_commands_on_data_are_repeated() {
     for text in
         ["set k v pxat 5", "flushall", "function flush", "script load return", "xclaim s g c 0 1-1 force justid"]
     {
-        assert_eq!(command(15, text).unfit(999), None, "{text}");
+        assert_eq!(command(15, text).unfit(TARGET), None, "{text}");
     }
     for text in ["acl setuser x on", "config set maxmemory 1", "shutdown", "swapdb 0 1", "json.set k $ 1", "set k"] {
-        assert!(command(0, text).unfit(999).is_some_and(|why| why.leaves_no_gap() == text.contains('.')), "{text}");
+        assert!(command(0, text).unfit(TARGET).is_some_and(|why| why.leaves_no_gap() == text.contains('.')), "{text}");
     }
-    assert_eq!(command(16, "set k v").unfit(999), Some(Unfit::Database));
-    assert_eq!(command(0, "set k v").unfit(9), Some(Unfit::Larger(9)));
+    assert_eq!(command(16, "set k v").unfit(TARGET), Some(Unfit::Database));
+    assert_eq!(command(0, "set k v").unfit(Target { request_bytes: 9, ..TARGET }), Some(Unfit::Larger(9)));
     for (sent, repeated) in [
-        ("xadd s minid = 1-0 idmp p 1-1 2-0 idmp v", "xadd s minid = 1-0 2-0 idmp v"),
+        ("xadd s minid = 1-0 idmp p 1-1 2-0 idmp v", "xadd s minid = 1-0 2-0 idmp v;XIDMPRECORD s p 1-1 2-0"),
+        ("xadd s idmp p n maxlen = 7 limit 9 2-0 a b", "xadd s maxlen = 7 2-0 a b;XIDMPRECORD s p n 2-0"),
         ("xadd s maxlen = 7 limit 100 2-0 limit 1", "xadd s maxlen = 7 2-0 limit 1"),
         ("xtrim limit LIMIT 5 minid = 1-0", "xtrim limit minid = 1-0"),
         ("xtrim s maxlen ~ 7 limit 5", "xtrim s maxlen ~ 7 limit 5"),
@@ -170,11 +175,22 @@ fn only_commands_on_data_are_repeated() {
     ] {
         let mut bytes = Pipeline::default();
         bytes.push(&command(0, sent).words);
-        assert_eq!(items(&bytes.bytes), Ok(vec![Item::Commands(vec![command(0, repeated)])]));
+        let repeated = repeated.split(';').map(|text| command(0, text)).collect();
+        assert_eq!(items(&bytes.bytes), Ok(vec![Item::Commands(repeated)]));
     }
     let mut duplicate = Pipeline::default();
     duplicate.push(&command(0, "xadd s idmp p 1 * a b").words);
     assert_eq!(items(&duplicate.bytes), Ok(Vec::new()));
+}
+
+#[test]
+fn before_cluster_version_17_lmovem_does_not_fit_and_xidmprecord_is_left_out() {
+    let (moved, named) = (command(0, "lmovem a b left left count 2 bulk"), command(0, "XIDMPRECORD s p n 1-1"));
+    assert!([&moved, &named].iter().all(|command| command.unfit(TARGET).is_none() && !command.is_left_out(TARGET)));
+    let why = moved.unfit(OLD_TARGET).unwrap();
+    assert_eq!(why.to_string(), "the command \"LMOVEM\" before `crema upgrade finalize`");
+    assert!(!why.leaves_no_gap() && !moved.is_left_out(OLD_TARGET));
+    assert!(named.is_left_out(OLD_TARGET) && named.unfit(OLD_TARGET).is_some());
 }
 
 #[test]

@@ -1,7 +1,8 @@
 //! Fuzzes the readers of RDB files and append-only files.
 
 use super::templates::{KEYS, TEMPLATE};
-use super::{COMMANDS, RECORDS, command, rdb_file};
+use super::{COMMANDS, RECORDS, TARGET, command, rdb_file};
+use crate::cli::import::commands::Target;
 use crate::cli::import::files::{self, Item};
 use crate::cli::import::replay::Batch;
 use crate::import::client::Pipeline;
@@ -37,7 +38,7 @@ fn import(case: &mut Case, file: &[u8]) {
                     assert_eq!(as_commands(b"k", &key.body, WallTime(0), &mut |_| {}).is_some(), is_valid);
                 }
                 Item::Commands(commands) => commands.into_iter().for_each(|command| {
-                    command.unfit(most_bytes);
+                    command.unfit(Target { request_bytes: most_bytes, ..TARGET });
                     Batch::default().push(command);
                 }),
                 Item::Record(_) => {}

@@ -73,14 +73,14 @@ fn a_restore_gets_a_payload_that_each_release_takes() {
     let bodies = KEYS[2..].iter().map(|key| [&key[..1], &key[3..]].concat());
     for body in bodies.chain([PLAIN.to_vec(), with_metadata]) {
         let command = restore(&body);
-        assert_eq!((&command.words[3], command.unfit(999)), (&finish(PLAIN.into()), None), "{body:?}");
+        assert_eq!((&command.words[3], command.unfit(OLD_TARGET)), (&finish(PLAIN.into()), None), "{body:?}");
     }
 }
 
 #[test]
 fn the_check_finds_a_restore_that_would_fail() {
-    assert_eq!(restore(b"\x21\x00").unfit(999), Some(Unfit::Type(33)));
+    assert_eq!(restore(b"\x21\x00").unfit(TARGET), Some(Unfit::Type(33)));
     for body in [&b"\x1f\x01\x02\x01a\x01a\x01x\x01y"[..], b"\x1f\x01\x01\x01a", b"\x04\x01\x01a", b""] {
-        assert_eq!(restore(body).unfit(999), Some(Unfit::Damaged), "{body:?}");
+        assert_eq!(restore(body).unfit(TARGET), Some(Unfit::Damaged), "{body:?}");
     }
 }
