@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! CLUSTER-NODE-YYYYMMDD-HHMMSS.rdb   a complete backup, with the time of its start in UTC
-//! CLUSTER-NODE-YYYYMMDD-HHMMSS-kept.rdb   the last one before the cluster lost its data. Only an operator deletes it.
+//! CLUSTER-NODE-YYYYMMDD-HHMMSS-kept.rdb   the same, from 0.2.0
 //! CLUSTER-NODE-empty.rdb             the last one without keys. It replaces no other, because all data may just be lost.
 //! CLUSTER-NODE-unfinished            is being written, on disk
 //! CLUSTER-NODE-latest                a second name of the last one, on disk
@@ -23,6 +23,8 @@ const CHECK_PERIOD: Duration = Duration::from_millis(200);
 const RETRY_MS: u64 = 60_000;
 /// A backup that is further in the future comes from a wrong clock, and may be old.
 const MAX_SKEW_MS: u64 = 3_600_000;
+/// Each deletion that fails can take long. After this time, the next failure ends the rotation.
+const ROTATION_TIME: Duration = Duration::from_secs(30);
 const KEPT: &str = "-kept.rdb";
 const EMPTY: &str = "empty.rdb";
 
@@ -131,6 +133,20 @@ fn time_of(text: &str) -> Option<u64> {
     u64::try_from(date.with_hms(hour as u8, minute, second).ok()?.assume_utc().unix_timestamp() * 1000).ok()
 }
 
+/// A file that must stay does not protect the others.
+fn remove_all<'a>(store: &dyn Store, names: impl Iterator<Item = &'a str>) -> io::Result<()> {
+    let (began, mut result) = (clock::mono(), Ok(()));
+    for name in names {
+        if let Err(error) = store.remove(name) {
+            result = result.and(Err(io::Error::other(format!("cannot delete {name}: {error}"))));
+            if clock::mono().since(began) > ROTATION_TIME {
+                break;
+            }
+        }
+    }
+    result
+}
+
 type Open = (Box<dyn Store>, Box<dyn Upload>);
 
 pub(super) struct NewFile {
@@ -161,19 +177,24 @@ impl NewFile {
     fn publish(&mut self, keys: u64) -> io::Result<()> {
         let ((store, mut upload), directory) = (self.take_or_create()?, &self.directory);
         let name = directory.name(&if keys == 0 { EMPTY.to_owned() } else { dated(self.began_ms)? });
-        let names = store.list()?.into_iter().map(|(name, _)| name);
-        let mut others = Vec::from_iter(names.filter(|other| keys > 0 && directory.rotates(other)));
-        others.sort();
-        // A cluster that has started again without its data would replace all good backups.
-        let first_own = directory.name(&dated(self.since_ms)?);
-        if let Some(last) = others.pop_if(|last| *last < first_own) {
-            store.rename(&last, &last.replace(".rdb", KEPT))?;
-        }
         upload.publish(&name)?;
         store.link(&name, &directory.latest());
-        // After the clock was set back, the new one is not the last by its name.
-        others.retain(|other| *other != name);
-        others.iter().rev().skip(directory.keep.saturating_sub(1)).try_for_each(|other| store.remove(other))
+        if keys > 0
+            && let Err(error) = self.rotate(&*store, &name)
+        {
+            tracing::warn!("a backup is complete, but older ones stay in {}: {error}", directory.path.display());
+        }
+        Ok(())
+    }
+
+    fn rotate(&self, store: &dyn Store, new: &str) -> io::Result<()> {
+        // A cluster that has started again without its data would replace all good backups.
+        let (directory, first_own) = (&self.directory, self.directory.name(&dated(self.since_ms)?));
+        let names = store.list()?.into_iter().map(|(name, _)| name);
+        let mut old = Vec::from_iter(names.filter(|name| directory.rotates(name) && *name >= first_own && name != new));
+        old.sort();
+        old.truncate(old.len().saturating_sub(directory.keep.saturating_sub(1)));
+        remove_all(store, old.iter().map(String::as_str))
     }
 
     fn explain(&self, error: io::Error) -> String {
@@ -259,8 +280,21 @@ mod tests {
         names.sort();
         assert_eq!(
             names,
-            ["c-1-19700101-000003-kept.rdb", "c-1-19700101-000006-kept.rdb", "c-1-19700101-000009.rdb", "c-1-latest"]
+            ["c-1-19700101-000003.rdb", "c-1-19700101-000006.rdb", "c-1-19700101-000009.rdb", "c-1-latest"]
         );
+    }
+
+    #[test]
+    fn a_backup_succeeds_although_an_old_one_cannot_be_deleted() {
+        let dir = tempfile::tempdir().unwrap();
+        let directory = Directory::new(dir.path().into(), ("c", NodeId(1)), 1, 0);
+        let [locked, old, new] = [1, 2, 3].map(|second| dir.path().join(format!("c-1-19700101-00000{second}.rdb")));
+        // No user can delete a directory as a file.
+        std::fs::create_dir(&locked).unwrap();
+        std::fs::write(&old, "").unwrap();
+        let mut file = NewFile { began_ms: 3000, ..directory.new_file() };
+        assert_eq!(file.finish(1), Ok(()));
+        assert_eq!([locked, old, new].map(|path| path.exists()), [true, false, true]);
     }
 
     #[test]
