@@ -16,7 +16,6 @@ use crema_core::script_job::{self, Job};
 use crema_core::task::Runner;
 use crema_core::{
     ClusterUuid, CodecError, Epoch, Incarnation, LogIndex, MonoTime, NodeId, OpError, ReplicaId, Reply, ShardId, Term,
-    WallTime,
 };
 use raft::eraftpb::{Entry, HardState};
 use std::sync::Arc;
@@ -264,8 +263,6 @@ pub enum BackupEvent {
     Began {
         /// About so many keys will come.
         keys: u64,
-        /// The bootstrap of the cluster, or the recovery of its table. Earlier backups may have data that it has lost.
-        since: WallTime,
     },
     /// For [`crema_core::log::export::Export`].
     Chunk {

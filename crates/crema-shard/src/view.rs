@@ -5,7 +5,7 @@ use crate::message::shared::Shared;
 use crate::operator::Recovery;
 use crate::slot_map::SlotMap;
 use crema_core::{
-    ClusterUuid, Epoch, Incarnation, NodeId, Process, Published, ReplicaId, ShardId, Slot, SlotRange, Term,
+    ClusterUuid, Epoch, Incarnation, NodeId, Process, Published, ReplicaId, ShardId, Slot, SlotRange, Term, WallTime,
 };
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -43,6 +43,8 @@ pub struct RoutingView {
     pub common_version: u32,
     /// The recovery that created this generation, if any.
     pub recovery: Option<Recovery>,
+    /// The time of that recovery, or else of the bootstrap. Earlier backups may have data that the cluster has lost.
+    pub since: WallTime,
     /// How the shards change.
     pub shape: crate::cluster::table::Shape,
     /// The users and settings of the table.

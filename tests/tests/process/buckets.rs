@@ -79,9 +79,6 @@ fn an_emptied_cluster_serves_only_after_its_newest_backup_is_back_although_the_r
     let mut c = client(&cluster, 2);
     fill(&mut c);
     run_all(&mut c, "ACL SETUSER app on >p +get ~*\nSAVE");
-    // The times in the names have whole seconds.
-    let Value::Int(saved) = c.call("LASTSAVE").unwrap() else { panic!("a number") };
-    wait_until("a later second", || std::time::UNIX_EPOCH.elapsed().unwrap().as_secs() as i64 > saved);
 
     // After the check of the file, in the middle of its keys.
     bucket.break_after(19 * MB, 0);
@@ -108,6 +105,23 @@ fn an_emptied_cluster_serves_only_after_its_newest_backup_is_back_although_the_r
     dialogue(&mut c, "DBSIZE -> 0\nSET new v -> OK\nSAVE -> OK");
     let names = bucket.names().unwrap();
     assert!(names.len() == 3 && names[2] == "shop/crema-2-empty.rdb", "{names:?}");
+}
+
+#[test]
+fn a_drill_in_the_same_directory_neither_deletes_nor_replaces_the_backups_of_its_original() {
+    let _turn = turn().unwrap();
+    let scratch = Scratch::new().unwrap();
+    let flags = [&format!("--backup-dir={}", scratch.path().display())[..], "--restore-backup", "--backup-keep=1"];
+    let mut original = Cluster::ready_keeping(Keeps::Memory, 1, 1, &flags).unwrap();
+    run_all(&mut client(&original, 1), "SET k original\nSAVE");
+    let drill = Cluster::ready_keeping(Keeps::Memory, 1, 1, &flags).unwrap();
+    dialogue(&mut client(&drill, 1), "GET k -> original\nSET k drill -> OK\nSAVE -> OK\nSAVE -> OK");
+    wait_until("the problem of the drill", || shows(&drill, 1, "/v1/overview", "-is-a-copy.txt"));
+    assert!(!shows(&original, 1, "/v1/overview", "backup-failed"));
+
+    lose_all_data(&mut original);
+    wait_until("the report", || shows(&original, 1, "/v1/overview", "which another cluster has written"));
+    dialogue(&mut client(&original, 1), "GET k -> original");
 }
 
 #[test]

@@ -90,6 +90,8 @@ pub const THREAD_VERSION: u32 = 16;
 pub const RANK_VERSION: u32 = 16;
 /// The table can say which node restores a backup.
 pub const RESTORE_VERSION: u32 = 16;
+/// The names of backups say which cluster has written them.
+pub const BACKUP_HISTORY_VERSION: u32 = 17;
 /// A coordinator can reset the write set that the leader of a participant keeps.
 pub const SPECULATION_VERSION: u32 = 16;
 /// A large value can change its shard without a copy.

@@ -1,18 +1,12 @@
-//! The backups in `backup_dir`: their names, their schedule, and how many stay.
-//!
-//! ```text
-//! CLUSTER-NODE-YYYYMMDD-HHMMSS.rdb   a complete backup, with the time of its start in UTC
-//! CLUSTER-NODE-YYYYMMDD-HHMMSS-kept.rdb   the same, from 0.2.0
-//! CLUSTER-NODE-empty.rdb             the last one without keys. It replaces no other, because all data may just be lost.
-//! CLUSTER-NODE-unfinished            is being written, on disk
-//! CLUSTER-NODE-latest                a second name of the last one, on disk
-//! ```
+//! The backups that this node writes into `backup_dir`: their schedule, their publication and their rotation.
 
-use super::store::{OnDisk, Store, Upload};
+use super::catalog::{Catalog, Origin, Role};
+use super::names::Names;
+use super::store::{self, Store, Upload};
 use super::{Backups, Sink, Status};
 use crate::clock;
 use crate::driver::client::Client;
-use crema_core::{NodeId, WallTime};
+use crema_core::NodeId;
 use std::io::{self, Write};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -21,20 +15,18 @@ use std::time::Duration;
 const CHECK_PERIOD: Duration = Duration::from_millis(200);
 /// After a failure, unless the interval is shorter.
 const RETRY_MS: u64 = 60_000;
-/// A backup that is further in the future comes from a wrong clock, and may be old.
-const MAX_SKEW_MS: u64 = 3_600_000;
 /// Each deletion that fails can take long. After this time, the next failure ends the rotation.
 const ROTATION_TIME: Duration = Duration::from_secs(30);
-const KEPT: &str = "-kept.rdb";
-const EMPTY: &str = "empty.rdb";
+/// An unfinished file that has not changed for so long is the rest of a crash.
+const ABANDONED_MS: u64 = 3_600_000;
 
 #[derive(Clone, Debug)]
 pub(crate) struct Directory {
     /// On disk, or `s3://…`.
     pub(crate) path: PathBuf,
     /// Nodes and clusters can share a directory.
-    cluster: String,
-    node: NodeId,
+    pub(super) names: Names,
+    pub(super) node: NodeId,
     keep: usize,
     /// 0 without periodic backups.
     interval_ms: u64,
@@ -42,50 +34,44 @@ pub(crate) struct Directory {
 
 impl Directory {
     pub(crate) fn new(path: PathBuf, (cluster, node): (&str, NodeId), keep: usize, interval_s: u64) -> Directory {
-        let plain = cluster.chars().take(100).map(|c| if c.is_ascii_alphanumeric() || c == '-' { c } else { '_' });
-        Directory { path, cluster: plain.collect(), node, keep, interval_ms: interval_s.saturating_mul(1000) }
+        Directory { path, names: Names::new(cluster), node, keep, interval_ms: interval_s.saturating_mul(1000) }
     }
 
     pub(crate) fn open(&self) -> io::Result<Box<dyn Store>> {
         #[cfg(feature = "cli")]
-        if let Some(place) = super::store::in_bucket(&self.path) {
+        if let Some(place) = store::in_bucket(&self.path) {
             return Ok(Box::new(super::bucket::Bucket::open(place)?));
         }
-        Ok(Box::new(OnDisk(self.path.clone())))
-    }
-
-    fn name(&self, end: &str) -> String {
-        format!("{}-{}-{end}", self.cluster, self.node)
+        Ok(Box::new(store::OnDisk(self.path.clone())))
     }
 
     /// For scripts that copy `dbfilename`.
     pub(crate) fn latest(&self) -> String {
-        self.name("latest")
+        self.names.latest(self.node)
     }
 
-    /// Whether it is a backup of this node that has keys, and may be deleted.
-    fn rotates(&self, name: &str) -> bool {
-        name.strip_prefix(&self.name("")).and_then(|rest| time_of(rest.strip_suffix(".rdb")?)).is_some()
+    pub(crate) fn catalog(&self, store: &dyn Store) -> io::Result<Catalog> {
+        self.list(store).map(|(catalog, _)| catalog)
+    }
+
+    /// Also returns the result of [`Store::list`].
+    fn list(&self, store: &dyn Store) -> io::Result<(Catalog, Vec<(String, u64)>)> {
+        let files = store.list()?;
+        Ok((Catalog::new(&self.names, files.iter().map(|(name, _)| name.as_str())), files))
     }
 
     /// When this node's newest backup was written.
     fn newest_ms(&self) -> Option<u64> {
-        let all = self.open().and_then(|store| store.list()).ok()?;
-        all.into_iter().filter(|(name, _)| self.rotates(name) || *name == self.name(EMPTY)).map(|(_, ms)| ms).max()
-    }
-
-    /// The time and the name of the newest backup with keys, of any node of the cluster.
-    pub(crate) fn newest_of_cluster(&self, store: &dyn Store, now_ms: u64) -> io::Result<Option<(u64, String)>> {
-        let began_ms = |name: &str| {
-            let (node, rest) = name.strip_prefix(&self.cluster)?.strip_prefix('-')?.split_once('-')?;
-            node.parse::<u64>().ok().and(time_of(rest.strip_suffix(KEPT).or(rest.strip_suffix(".rdb"))?))
+        let (catalog, files) = self.open().and_then(|store| self.list(&*store)).ok()?;
+        let is_own = |name: &str| match self.names.parse_backup(name) {
+            Some(backup) => backup.node == self.node && !catalog.is_of_copy(&backup),
+            None => name == self.names.empty(self.node),
         };
-        let all = store.list()?.into_iter().filter_map(|(name, _)| Some((began_ms(&name)?, name)));
-        Ok(all.max_by_key(|(ms, _)| (*ms <= now_ms + MAX_SKEW_MS, *ms)))
+        files.iter().filter(|(name, _)| is_own(name)).map(|(_, ms)| *ms).max()
     }
 
     pub(super) fn new_file(&self) -> NewFile {
-        NewFile { directory: self.clone(), began_ms: clock::now().wall.0, since_ms: 0, open: None }
+        NewFile { directory: self.clone(), began_ms: clock::now().wall.0, origin: Origin::default(), open: None }
     }
 
     /// A clock that was set back must not stop the backups.
@@ -98,6 +84,12 @@ impl Directory {
     /// Whether periodic backups have stopped without a failure, as while other backups run without end.
     pub(crate) fn is_overdue(&self, age_ms: u64) -> bool {
         self.interval_ms > 0 && age_ms > self.interval_ms.saturating_mul(2).saturating_add(10 * RETRY_MS)
+    }
+
+    /// The name of the file that marks this cluster as a copy.
+    pub(crate) fn copy_marker(&self, status: &Status) -> Option<String> {
+        let Some((_, Role::Copy(marked))) = status.role else { return None };
+        Some(self.names.copy(marked))
     }
 }
 
@@ -116,21 +108,6 @@ pub(crate) async fn schedule(backups: Arc<Backups>, driver: Client) {
             let _ = backups.save();
         }
     }
-}
-
-fn dated(ms: u64) -> io::Result<String> {
-    let at = time::OffsetDateTime::from_unix_timestamp((ms / 1000) as i64).map_err(io::Error::other)?;
-    let ((year, month, day), (hour, minute, second)) = (at.to_calendar_date(), at.to_hms());
-    Ok(format!("{year:04}{:02}{day:02}-{hour:02}{minute:02}{second:02}.rdb", u8::from(month)))
-}
-
-/// Unix milliseconds of `YYYYMMDD-HHMMSS`.
-fn time_of(text: &str) -> Option<u64> {
-    let (day, time) = text.split_once('-').filter(|(day, time)| (day.len(), time.len()) == (8, 6))?;
-    let parts = |digits: &str| digits.parse::<u32>().ok().map(|n| (n / 10_000, (n / 100 % 100) as u8, (n % 100) as u8));
-    let ((year, month, day), (hour, minute, second)) = (parts(day)?, parts(time)?);
-    let date = time::Date::from_calendar_date(year as i32, month.try_into().ok()?, day).ok()?;
-    u64::try_from(date.with_hms(hour as u8, minute, second).ok()?.assume_utc().unix_timestamp() * 1000).ok()
 }
 
 /// A file that must stay does not protect the others.
@@ -152,21 +129,24 @@ type Open = (Box<dyn Store>, Box<dyn Upload>);
 pub(super) struct NewFile {
     directory: Directory,
     began_ms: u64,
-    /// See [`Sink::begin`].
-    since_ms: u64,
+    origin: Origin,
     /// The thread of the backup creates it.
     open: Option<Open>,
 }
 
 impl NewFile {
+    fn name(&self, keys: u64) -> io::Result<String> {
+        let Directory { names, node, .. } = &self.directory;
+        if keys == 0 { Ok(names.empty(*node)) } else { names.backup(*node, self.began_ms, self.origin.history) }
+    }
+
     fn take_or_create(&mut self) -> io::Result<Open> {
-        let directory = &self.directory;
-        let create = || {
-            let store = directory.open()?;
-            let upload = store.create(&directory.name("unfinished"), &directory.name(&dated(self.began_ms)?))?;
-            Ok((store, upload))
-        };
-        self.open.take().map_or_else(create, Ok)
+        if let Some(open) = self.open.take() {
+            return Ok(open);
+        }
+        let (store, Directory { names, node, .. }) = (self.directory.open()?, &self.directory);
+        let upload = store.create(&names.unfinished(*node, self.origin.history), &self.name(1)?)?;
+        Ok((store, upload))
     }
 
     fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
@@ -175,26 +155,25 @@ impl NewFile {
     }
 
     fn publish(&mut self, keys: u64) -> io::Result<()> {
-        let ((store, mut upload), directory) = (self.take_or_create()?, &self.directory);
-        let name = directory.name(&if keys == 0 { EMPTY.to_owned() } else { dated(self.began_ms)? });
+        let ((store, mut upload), name) = (self.take_or_create()?, self.name(keys)?);
         upload.publish(&name)?;
-        store.link(&name, &directory.latest());
-        if keys > 0
-            && let Err(error) = self.rotate(&*store, &name)
-        {
-            tracing::warn!("a backup is complete, but older ones stay in {}: {error}", directory.path.display());
+        if !matches!(self.origin.role, Role::Copy(_)) {
+            store.link(&name, &self.directory.latest());
+        }
+        if let Err(error) = self.rotate(&*store, &name) {
+            tracing::warn!("a backup is complete, but older ones stay in {}: {error}", self.directory.path.display());
         }
         Ok(())
     }
 
     fn rotate(&self, store: &dyn Store, new: &str) -> io::Result<()> {
-        // A cluster that has started again without its data would replace all good backups.
-        let (directory, first_own) = (&self.directory, self.directory.name(&dated(self.since_ms)?));
-        let names = store.list()?.into_iter().map(|(name, _)| name);
-        let mut old = Vec::from_iter(names.filter(|name| directory.rotates(name) && *name >= first_own && name != new));
-        old.sort();
-        old.truncate(old.len().saturating_sub(directory.keep.saturating_sub(1)));
-        remove_all(store, old.iter().map(String::as_str))
+        let Directory { names, node, keep, .. } = &self.directory;
+        let Some(new) = names.parse_backup(new) else { return Ok(()) };
+        let (catalog, files) = self.directory.list(store)?;
+        let abandoned =
+            files.iter().filter(|(name, ms)| names.is_unfinished(*node, name) && ms + ABANDONED_MS < self.began_ms);
+        let outdated = catalog.outdated(&new, &self.origin, *keep).into_iter().map(|backup| backup.name.as_str());
+        remove_all(store, abandoned.map(|(name, _)| name.as_str()).chain(outdated))
     }
 
     fn explain(&self, error: io::Error) -> String {
@@ -203,8 +182,8 @@ impl NewFile {
 }
 
 impl Sink for NewFile {
-    fn begin(&mut self, since: WallTime) {
-        self.since_ms = since.0;
+    fn begin(&mut self, origin: Origin) {
+        self.origin = origin;
     }
 
     fn write(&mut self, bytes: Vec<u8>) -> Result<(), String> {
@@ -228,6 +207,8 @@ impl Sink for NewFile {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::backup::names::History;
+    use crema_core::{ClusterUuid, WallTime};
 
     #[test]
     fn only_the_newest_own_backups_stay_and_an_empty_or_failed_one_replaces_none() {
@@ -273,7 +254,7 @@ mod tests {
         for (since, seconds) in [(1, 2), (1, 3), (4, 5), (4, 6), (7, 8), (7, 9)] {
             let mut file = directory.new_file();
             file.began_ms = seconds * 1000;
-            file.begin(WallTime(since * 1000));
+            file.begin(Origin { since: WallTime(since * 1000), ..Origin::default() });
             file.write(b"data".into()).and_then(|()| file.finish(1)).unwrap();
         }
         let mut names = Vec::from_iter(std::fs::read_dir(dir.path()).unwrap().map(|file| file.unwrap().file_name()));
@@ -298,19 +279,23 @@ mod tests {
     }
 
     #[test]
-    fn the_newest_backup_of_a_cluster_can_be_of_any_node_but_is_not_empty() {
+    fn a_copy_touches_no_file_of_its_original_and_the_rest_of_a_crash_goes_after_an_hour() {
         let dir = tempfile::tempdir().unwrap();
         let directory = Directory::new(dir.path().into(), ("c", NodeId(1)), 1, 0);
-        let newest_with = |names: &str| {
-            names.split(' ').for_each(|name| std::fs::write(dir.path().join(name), "").unwrap());
-            directory.newest_of_cluster(&*directory.open().unwrap(), 1_798_346_000_000).unwrap()
+        let [original, copy, crashed] = [1, 2, 3].map(|n| History::new(WallTime(n), ClusterUuid(n.into())));
+        let begin = |history, role, content: &str| {
+            let mut file = directory.new_file();
+            file.begin(Origin { history: Some(history), role, ..Origin::default() });
+            file.write(content.into()).map(|()| file).unwrap()
         };
-        assert_eq!(
-            newest_with("c-1-empty.rdb c-1-unfinished c-2-1-20990101-000000.rdb cc-1-20990101-000000.rdb"),
-            None
-        );
-        let newest = newest_with("c-3-20261227-043649.rdb c-2-20261227-043650-kept.rdb c-1-20991228-000000.rdb");
-        assert_eq!(newest, Some((1_798_346_210_000, "c-2-20261227-043650-kept.rdb".to_owned())));
+        let rest = dir.path().join(directory.names.unfinished(NodeId(1), Some(crashed)));
+        std::fs::File::create(&rest).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
+        let mut files = [begin(original, Role::Unproven, "original"), begin(copy, Role::Copy(copy), "copy")];
+        files.iter_mut().for_each(|file| file.finish(1).unwrap());
+        let names = [files[0].name(1).unwrap(), files[1].name(1).unwrap(), directory.latest()];
+        let contents = names.map(|name| std::fs::read_to_string(dir.path().join(name)).unwrap());
+        assert_eq!(contents, ["original", "copy", "original"]);
+        assert!(!rest.exists());
     }
 
     #[test]

@@ -6,20 +6,25 @@
 
 #[cfg(feature = "cli")]
 pub(crate) mod bucket;
+pub(crate) mod catalog;
+pub(crate) mod copies;
 pub(crate) mod directory;
+pub(crate) mod names;
 pub(crate) mod restore_gate;
 pub(crate) mod store;
 
 use crate::clock;
+use crate::driver::client::Client;
 use crate::driver::{Input, Inputs};
 use crate::users::Users;
-use crema_core::WallTime;
+use catalog::{Origin, Role};
 use crema_core::log::export::Export;
 use crema_core::operation::rdb::file::{Flavour, USER_FIELD};
 use crema_shard::message::shared::Name;
-use crema_shard::{BackupEvent, BackupRequest};
+use crema_shard::{BackupEvent, BackupRequest, RoutingView};
 use crossbeam::channel::{Receiver, unbounded};
 use directory::Directory;
+use names::History;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
@@ -36,8 +41,8 @@ pub(crate) const STOPPING: &str = "the node is stopping";
 
 /// Where a backup goes. An error says what is wrong.
 pub(crate) trait Sink: Send + 'static {
-    /// Its moment has passed. The cluster's data goes back to `since`.
-    fn begin(&mut self, _since: WallTime) {}
+    /// Its moment has passed.
+    fn begin(&mut self, _origin: Origin) {}
 
     /// Takes the next bytes of the file.
     fn write(&mut self, bytes: Vec<u8>) -> Result<(), String>;
@@ -80,13 +85,15 @@ pub(crate) struct Status {
     pub error: Option<String>,
     /// When and why the last one into the directory has failed.
     pub save_error: Option<(u64, String)>,
+    /// Of this cluster in the directory, when [`copies`] has last looked.
+    pub role: Option<(History, Role)>,
 }
 
 /// One backup runs at a time.
 #[derive(Debug, Default)]
 pub(crate) struct Backups {
     pub directory: Option<Directory>,
-    pub driver: OnceLock<Inputs>,
+    pub driver: OnceLock<(Inputs, Client)>,
     pub restore: restore_gate::RestoreGate,
     users: Arc<Users>,
     status: Mutex<Status>,
@@ -196,15 +203,22 @@ impl Backups {
         Ok(number)
     }
 
+    fn origin(&self, view: &RoutingView) -> Origin {
+        let history = History::of(view);
+        let role = self.lock().role.filter(|(seen, _)| Some(*seen) == history).map(|(_, role)| role);
+        Origin { since: view.since, history, role: role.unwrap_or_default() }
+    }
+
     /// Returns the number of keys.
     fn write(&self, number: u64, flavour: Flavour, sink: &mut impl Sink) -> Result<u64, String> {
-        let (driver, (to_here, events)) = (self.driver.get().ok_or(STOPPING)?, unbounded());
+        let ((driver, client), (to_here, events)) = (self.driver.get().ok_or(STOPPING)?, unbounded());
         driver.send(Input::Backup(number, BackupRequest::Begin, Some(to_here))).or(Err(STOPPING))?;
         let (running, mut export) = (Running { driver, number, events }, Export::new(flavour));
         loop {
             match running.events.recv_timeout(MAX_SILENCE).or(Err(STOPPING))? {
-                BackupEvent::Began { keys, since } => {
-                    sink.begin(since);
+                BackupEvent::Began { keys } => {
+                    let view = Arc::clone(&client.view());
+                    sink.begin(self.origin(&view));
                     (0..WINDOW).try_for_each(|_| running.ask(BackupRequest::Next))?;
                     self.lock().keys_expected = keys;
                     export.file().field(b"ctime", (clock::now().wall.0 / 1000).to_string().as_bytes());

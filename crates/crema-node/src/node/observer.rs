@@ -402,10 +402,15 @@ impl Observer {
             (self.front.node, self.front.backups.status(), self.front.backups.directory.as_ref()?);
         let age_ms = status.last_saved_ms.map(|at| now.wall.0.saturating_sub(at));
         let waited_ms = age_ms.unwrap_or(u64::MAX).min(now.mono.since(self.front.started).as_millis() as u64);
-        let what = match status.save_error {
-            Some((_, why)) => format!("A backup of node {node} has failed: {why}."),
-            None if directory.is_overdue(waited_ms) => format!("The periodic backup of node {node} is overdue."),
-            None => return None,
+        let what = match (&status.save_error, directory.copy_marker(&status)) {
+            (Some((_, why)), _) => format!("A backup of node {node} has failed: {why}."),
+            (None, Some(marker)) => format!(
+                "No new cluster restores the backups of node {node}, because an older cluster with the same name uses {}. \
+                 Choose another backup_dir. If that cluster has stopped for good, delete {marker} there.",
+                directory.path.display()
+            ),
+            _ if directory.is_overdue(waited_ms) => format!("The periodic backup of node {node} is overdue."),
+            _ => return None,
         };
         let last = age_ms.map_or("It has none.".to_owned(), |ms| format!("Its last one is {} min old.", ms / 60_000));
         Some(problems::BACKUP_FAILED.found(node, format!("{what} {last}")))

@@ -5,6 +5,7 @@
 //!            \--one node wins--> Running --that node: check, load keys and users--/
 //! ```
 
+use crate::backup::names::{Backup, History};
 use crate::backup::restore_gate::Stage;
 use crate::clock;
 use crate::import::client::Client;
@@ -29,6 +30,7 @@ use tokio::sync::watch;
 const PAUSE: RangeInclusive<Duration> = Duration::from_millis(200)..=Duration::from_secs(60);
 
 const HAS_KEYS: &str = "The cluster has keys, so it restores no backup.";
+const UNMARK: &str = "To restore them, delete the file that ends with -is-a-copy.txt";
 
 pub(super) async fn restore_when_empty(node: ProgramListener, mut view_changed: watch::Receiver<()>) {
     let (gate, mut pause) = (&node.front.backups.restore, *PAUSE.start());
@@ -87,19 +89,25 @@ impl Attempt {
         let place = directory.path.display();
         let unreadable = |error: io::Error| failed(format!("cannot read {place}: {error}"));
         let store = directory.open().map_err(unreadable)?;
-        let (began_ms, name) = match directory.newest_of_cluster(&*store, now_ms()).map_err(unreadable)? {
-            Some(newest) => newest,
-            None if has_written => return Err(failed(format!("{place} has no backup any more"))),
-            None => return self.end(format!("The cluster starts empty, because {place} has no backup of it.")),
+        let catalog = directory.catalog(&*store).map_err(unreadable)?;
+        let chosen = catalog.to_restore(History::of(&self.view), now_ms());
+        let ignored = catalog.ignored(chosen).map(|other| &other.name);
+        let Backup { name, began_ms, .. } = match (chosen, ignored) {
+            (Some(backup), _) => backup,
+            (None, Some(other)) => {
+                return Err(failed(format!("{place} has only backups of a copy, such as {other}. {UNMARK}")));
+            }
+            (None, None) if has_written => return Err(failed(format!("{place} has no backup any more"))),
+            (None, None) => return self.end(format!("The cluster starts empty, because {place} has no backup of it.")),
         };
         // An outdated view, or a late end of an earlier attempt, must not let it write beside clients.
         let attempt = self.view.shared.revision;
         if !self.advance(Stage::Running { node: this, attempt, has_written }) {
             return Ok(());
         }
-        let backup = format!("{name}, which is {} old", units::seconds(now_ms().saturating_sub(began_ms) / 1000));
+        let backup = format!("{name}, which is {} old", units::seconds(now_ms().saturating_sub(*began_ms) / 1000));
         front.backups.restore.report(format!("this node restores {backup}"));
-        let restore = Restore { open: &|| store.read(&name), memory: Memory::ask(&mut cluster)? };
+        let restore = Restore { open: &|| store.read(name), memory: Memory::ask(&mut cluster)? };
         let content = restore
             .check()
             .map_err(|why| failed(format!("{name}: {why}. Without this file, it takes the one before")))?;
@@ -116,7 +124,9 @@ impl Attempt {
         }
         content.users.iter().try_for_each(|user| cluster.set_user(user))?;
         let keys = restore.load(&cluster, self.view.shards.iter().map(|shard| shard.range.start).collect())?;
-        self.end(format!("Node {this} has restored {} from {backup}.", units::counted(keys as usize, "key")))
+        let keys = units::counted(keys as usize, "key");
+        let note = ignored.map(|other| format!(" It has ignored {other}, which another cluster has written."));
+        self.end(format!("Node {this} has restored {keys} from {backup}.{}", note.unwrap_or_default()))
     }
 
     /// The backup of a full cache can exceed the limit a little, and eviction takes care of that.

@@ -260,7 +260,7 @@ impl Core {
     fn serve(&self, sockets: ClientSockets) -> Result<Vec<ServerHandle>, StartError> {
         let port = sockets.redis.as_ref().map_or(0, |bound| bound.addr.port());
         self.front.driver.get_or_init(|| (self.driver.client(), port));
-        self.front.backups.driver.get_or_init(|| self.driver.inputs().clone());
+        self.front.backups.driver.get_or_init(|| (self.driver.inputs().clone(), self.driver.client()));
         let is_small = self.front.threads == 1;
         let others = is_small.then(tokio::runtime::Handle::current);
         let _core = is_small.then(|| self.thread.handle().enter());
@@ -363,6 +363,7 @@ impl Core {
             tokio::spawn(follow_callers(self.book.clone(), self.peers.clone())),
             tokio::spawn(follow_memory(config.bound_resident.then(|| driver.clone()), front.clone())),
             tokio::spawn(crate::backup::directory::schedule(front.backups.clone(), driver.client())),
+            tokio::spawn(crate::backup::copies::watch(front.backups.clone(), driver.client())),
             tokio::spawn(follow_shared(front.clone())),
             tokio::spawn(restore::restore_when_empty(self.program_listener(), self.view_changed.clone())),
         ];

@@ -287,8 +287,7 @@ impl Backups {
             if matches!(done.result, ClientResult::Reply(Reply::Ok) | ClientResult::Unknown) {
                 (own.stage, own.progress) = (Stage::Reading(now.mono), now.mono);
                 let keys = own.sources.iter().filter_map(|source| source.keys).sum();
-                let since = cx.state.as_ref().map(|state| state.recovery.map_or(state.created_at, |last| last.at));
-                cx.out.backups.push((own.number, BackupEvent::Began { keys, since: since.unwrap_or_default() }));
+                cx.out.backups.push((own.number, BackupEvent::Began { keys }));
                 self.pull(cx, now);
             } else {
                 self.retry(cx, now, "a shard takes no writes at present: see `crema status`, and try again".to_owned());

@@ -134,6 +134,7 @@ impl Report<'_> {
         view.cluster_version = state.cluster_version;
         view.common_version = state.common_version();
         (view.recovery, view.shape, view.lineage) = (state.recovery, state.shape, self.cx.lineage.clone());
+        view.since = state.recovery.map_or(state.created_at, |last| last.at);
         view.shared = state.shared.clone();
         view.slots = slots.clone();
         view.shards = state

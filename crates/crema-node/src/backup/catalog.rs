@@ -1,0 +1,194 @@
+//! The rules about the backups of one place: which one to restore, which ones to delete, and which cluster is a copy.
+//! See `docs/design/backup.md`.
+
+use super::names::{Backup, History, Names};
+use crema_core::WallTime;
+use std::collections::BTreeSet;
+
+/// A backup that is further in the future comes from a wrong clock, and may be old.
+const MAX_SKEW_MS: u64 = 3_600_000;
+
+/// The cluster that writes a backup.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Origin {
+    /// The start of its history.
+    pub(super) since: WallTime,
+    pub(super) history: Option<History>,
+    pub(super) role: Role,
+}
+
+/// What a history is for the others in its place.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Role {
+    /// An older one may still run.
+    #[default]
+    Unproven,
+    /// An older one has run beside it, and has left a marker for this history.
+    Copy(History),
+    /// All older ones have had the time to mark it, so they have ended.
+    Successor,
+}
+
+/// The files of all clusters with one name.
+pub(crate) struct Catalog {
+    /// The newest first.
+    backups: Vec<Backup>,
+    /// The histories with a marker.
+    copies: Vec<History>,
+}
+
+impl Catalog {
+    /// Ignores all other files.
+    pub(crate) fn new<'a>(names: &Names, files: impl Iterator<Item = &'a str>) -> Catalog {
+        let (mut backups, mut copies) = (Vec::new(), Vec::new());
+        for file in files {
+            backups.extend(names.parse_backup(file));
+            copies.extend(names.parse_copy(file));
+        }
+        backups.sort_by(|a, b| (b.began_ms, &b.name).cmp(&(a.began_ms, &a.name)));
+        Catalog { backups, copies }
+    }
+
+    /// A copy stays one after a recovery, so the marker can name an earlier history.
+    pub(super) fn marker_of(&self, history: History) -> Option<History> {
+        self.copies.iter().copied().find(|copy| copy.has_id_of(history))
+    }
+
+    pub(super) fn is_of_copy(&self, backup: &Backup) -> bool {
+        backup.history.is_some_and(|history| self.marker_of(history).is_some())
+    }
+
+    pub(super) fn has_backup_of(&self, history: History) -> bool {
+        self.backups.iter().any(|backup| backup.history == Some(history))
+    }
+
+    /// The other clusters that have begun after `own`, which still runs. A copy marks none, because its original may
+    /// have started again.
+    pub(super) fn unmarked_copies(&self, own: History) -> BTreeSet<History> {
+        let is_unmarked = |history| self.marker_of(history).is_none();
+        let all = self.backups.iter().filter_map(|backup| backup.history);
+        all.filter(|other| *other > own && !other.has_id_of(own) && is_unmarked(*other) && is_unmarked(own)).collect()
+    }
+
+    /// The backup for a cluster without data.
+    pub(crate) fn to_restore(&self, own: Option<History>, now_ms: u64) -> Option<&Backup> {
+        let allowed = self.backups.iter().filter(|backup| has_id(backup, own) || !self.is_of_copy(backup));
+        allowed.max_by_key(|backup| (has_id(backup, own), backup.began_ms <= now_ms + MAX_SKEW_MS, backup.began_ms))
+    }
+
+    /// The newest backup, if another cluster has written it, and a restore takes `chosen` instead.
+    pub(crate) fn ignored(&self, chosen: Option<&Backup>) -> Option<&Backup> {
+        self.backups.first().filter(|newest| chosen.is_none_or(|chosen| chosen.history != newest.history))
+    }
+
+    /// What the node of `new` deletes, so that it has `keep` backups. The oldest first.
+    pub(super) fn outdated(&self, new: &Backup, origin: &Origin, keep: usize) -> Vec<&Backup> {
+        let has_ended = |other, own| {
+            origin.role == Role::Successor && other < own && self.marker_of(other).or(self.marker_of(own)).is_none()
+        };
+        // After the clock was set back, the new one is not the first.
+        let others = self.backups.iter().filter(|backup| backup.node == new.node && backup.name != new.name);
+        let mut ended = BTreeSet::new();
+        let own = others.filter(|backup| match (backup.history, origin.history) {
+            (None, None) => backup.began_ms / 1000 >= origin.since.0 / 1000,
+            (Some(history), Some(own)) if history == own => true,
+            // The last one stays, because it may have data that the cluster has lost.
+            (Some(history), Some(own)) => has_ended(history, own) && !ended.insert(history),
+            _ => false,
+        });
+        let mut outdated = Vec::from_iter(own.skip(keep.saturating_sub(1)));
+        outdated.reverse();
+        outdated
+    }
+}
+
+fn has_id(backup: &Backup, own: Option<History>) -> bool {
+    backup.history.zip(own).is_some_and(|(history, own)| history.has_id_of(own))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crema_core::{ClusterUuid, NodeId};
+
+    const NOW_MS: u64 = 100_000;
+
+    fn history(since_s: u64, id: u128) -> History {
+        History::new(WallTime(since_s * 1000), ClusterUuid(id))
+    }
+
+    fn backup(second: u64, history: impl Into<Option<History>>) -> String {
+        Names::new("c").backup(NodeId(1), second * 1000, history.into()).unwrap()
+    }
+
+    fn marker(history: History) -> String {
+        Names::new("c").copy(history)
+    }
+
+    fn catalog(files: &[String]) -> Catalog {
+        Catalog::new(&Names::new("c"), files.iter().map(String::as_str))
+    }
+
+    /// Its second.
+    fn restored(files: &[String], own: History) -> Option<u64> {
+        catalog(files).to_restore(Some(own), NOW_MS).map(|backup| backup.began_ms / 1000)
+    }
+
+    /// The seconds of what goes after the last file, if two may stay.
+    fn deleted(files: &[String], role: Role) -> Vec<u64> {
+        let new = Names::new("c").parse_backup(files.last().unwrap()).unwrap();
+        let origin = Origin { history: new.history, role, ..Origin::default() };
+        catalog(files).outdated(&new, &origin, 2).iter().map(|backup| backup.began_ms / 1000).collect()
+    }
+
+    #[test]
+    fn a_copy_deletes_only_its_own_backups_and_so_does_its_original() {
+        let (original, copy) = (history(1, 1), history(5, 2));
+        let mut files = vec![backup(1, None), backup(2, original), backup(3, original), backup(4, original)];
+        files.extend([backup(6, copy), backup(7, None), backup(8, copy), backup(9, copy)]);
+        assert_eq!(deleted(&files, Role::Unproven), [6]);
+        files.insert(0, marker(copy));
+        assert_eq!(deleted(&files, Role::Successor), [6]);
+        files.push(backup(10, original));
+        assert_eq!(deleted(&files, Role::Successor), [2, 3]);
+    }
+
+    #[test]
+    fn a_successor_rotates_earlier_backups_except_the_last_of_each_history() {
+        let [first, second, copy, own] = [(1, 1), (4, 2), (7, 3), (10, 4)].map(|(since, id)| history(since, id));
+        let mut files = vec![backup(0, None), backup(2, first), backup(3, first), backup(5, second), backup(6, second)];
+        files.extend([marker(copy), backup(8, copy), backup(9, copy), backup(11, own), backup(12, own)]);
+        assert!(deleted(&files, Role::Unproven).is_empty());
+        assert_eq!(deleted(&files, Role::Successor), [2, 5]);
+    }
+
+    #[test]
+    fn only_an_original_marks_and_only_younger_clusters() {
+        let [ended, original, copy, restarted] = [(1, 1), (3, 2), (5, 3), (7, 4)].map(|(since, id)| history(since, id));
+        let mut files = vec![backup(2, ended), backup(4, original), backup(6, copy), backup(7, history(6, 2))];
+        assert_eq!(catalog(&files).unmarked_copies(original), BTreeSet::from([copy]));
+        assert!(catalog(&files).unmarked_copies(restarted).is_empty());
+        files.extend([marker(copy), backup(8, restarted)]);
+        assert!(catalog(&files).unmarked_copies(copy).is_empty());
+    }
+
+    #[test]
+    fn only_a_copy_itself_restores_its_backups() {
+        let (original, copy, new) = (history(1, 1), history(3, 2), history(9, 3));
+        let mut files = vec![backup(4, copy), backup(2, original)];
+        assert_eq!([new, history(9, 1)].map(|own| restored(&files, own)), [Some(4), Some(2)]);
+        files.insert(0, marker(copy));
+        assert_eq!([new, history(9, 2)].map(|own| restored(&files, own)), [Some(2), Some(4)]);
+        let all = catalog(&files);
+        assert_eq!(all.ignored(all.to_restore(Some(new), NOW_MS)).unwrap().name, files[1]);
+        assert_eq!(restored(&files[..2], new), None);
+    }
+
+    #[test]
+    fn the_newest_backup_can_be_of_any_node_and_release_but_not_of_the_future() {
+        let mut files = vec![backup(2, history(1, 1)), backup(90_000, history(1, 1))];
+        assert_eq!(restored(&files, history(9, 2)), Some(2));
+        files.extend(["c-2-19700101-000003-kept.rdb", "c-1-empty.rdb", "c-1-unfinished"].map(String::from));
+        assert_eq!(restored(&files, history(9, 2)), Some(3));
+    }
+}

@@ -1,0 +1,167 @@
+//! The names of the files in `backup_dir`. A restore and a rotation decide by them alone.
+//!
+//! ```text
+//! CLUSTER-NODE-YYYYMMDD-HHMMSS.mmm-HISTORY.rdb   a backup, with the time of its start in UTC
+//! CLUSTER-HISTORY-is-a-copy.txt                  an older cluster has run beside this one
+//! CLUSTER-NODE-HISTORY-unfinished                is being written, on disk
+//! CLUSTER-NODE-latest                            a second name of the last backup, on disk
+//!
+//! Before cluster version 17:
+//! CLUSTER-NODE-YYYYMMDD-HHMMSS.rdb               a backup with keys. 0.2.0 also has `-kept.rdb`.
+//! CLUSTER-NODE-empty.rdb                         the last one without keys
+//! ```
+
+use crema_core::version::BACKUP_HISTORY_VERSION;
+use crema_core::{ClusterUuid, NodeId, WallTime};
+use crema_shard::RoutingView;
+use std::{fmt, io};
+
+const ID_BITS: u32 = 20;
+const ID_MASK: u64 = (1 << ID_BITS) - 1;
+const COPY: &str = "-is-a-copy.txt";
+const UNFINISHED: &str = "unfinished";
+
+/// A cluster from its bootstrap, or from a recovery of its table, until it loses that table. It consists of that time
+/// and a part of the cluster's id, so an older history is smaller.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct History(u64);
+
+impl History {
+    pub(super) fn new(since: WallTime, id: ClusterUuid) -> History {
+        History((since.0 << ID_BITS) | (id.0 as u64 & ID_MASK))
+    }
+
+    /// `None` while a node that cannot read such names may belong to the cluster.
+    pub(crate) fn of(view: &RoutingView) -> Option<History> {
+        view.uuid.filter(|_| view.cluster_version >= BACKUP_HISTORY_VERSION).map(|id| History::new(view.since, id))
+    }
+
+    /// A cluster keeps its id through a recovery.
+    pub(super) fn has_id_of(self, other: History) -> bool {
+        (self.0 ^ other.0) & ID_MASK == 0
+    }
+
+    fn parse(text: &str) -> Option<History> {
+        u64::from_str_radix(text, 16).ok().filter(|_| text.len() == 16).map(History)
+    }
+}
+
+impl fmt::Display for History {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:016x}", self.0)
+    }
+}
+
+/// What the name of a backup says.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Backup {
+    pub(crate) name: String,
+    pub(super) node: NodeId,
+    pub(crate) began_ms: u64,
+    pub(super) history: Option<History>,
+}
+
+/// Those of all clusters with one name.
+#[derive(Clone, Debug)]
+pub(crate) struct Names {
+    /// Each name begins with it.
+    prefix: String,
+}
+
+impl Names {
+    pub(crate) fn new(cluster: &str) -> Names {
+        let plain = cluster.chars().take(100).map(|c| if c.is_ascii_alphanumeric() || c == '-' { c } else { '_' });
+        Names { prefix: plain.chain(['-']).collect() }
+    }
+
+    fn of_node(&self, node: NodeId, end: &str) -> String {
+        format!("{}{node}-{end}", self.prefix)
+    }
+
+    pub(super) fn latest(&self, node: NodeId) -> String {
+        self.of_node(node, "latest")
+    }
+
+    pub(super) fn empty(&self, node: NodeId) -> String {
+        self.of_node(node, "empty.rdb")
+    }
+
+    pub(super) fn unfinished(&self, node: NodeId, history: Option<History>) -> String {
+        self.of_node(node, &history.map_or(UNFINISHED.to_owned(), |history| format!("{history}-{UNFINISHED}")))
+    }
+
+    pub(super) fn is_unfinished(&self, node: NodeId, name: &str) -> bool {
+        let start = name.strip_prefix(&self.of_node(node, "")).and_then(|rest| rest.strip_suffix(UNFINISHED));
+        start.is_some_and(|start| start.is_empty() || start.strip_suffix('-').and_then(History::parse).is_some())
+    }
+
+    /// The marker of a copy.
+    pub(super) fn copy(&self, history: History) -> String {
+        format!("{}{history}{COPY}", self.prefix)
+    }
+
+    pub(super) fn parse_copy(&self, name: &str) -> Option<History> {
+        History::parse(name.strip_prefix(&self.prefix)?.strip_suffix(COPY)?)
+    }
+
+    pub(super) fn backup(&self, node: NodeId, began_ms: u64, history: Option<History>) -> io::Result<String> {
+        let rest = history.map(|history| format!(".{:03}-{history}", began_ms % 1000)).unwrap_or_default();
+        Ok(self.of_node(node, &format!("{}{rest}.rdb", dated(began_ms)?)))
+    }
+
+    pub(super) fn parse_backup(&self, name: &str) -> Option<Backup> {
+        let (node, rest) = name.strip_prefix(&self.prefix)?.strip_suffix(".rdb")?.split_once('-')?;
+        let (began_ms, history) = match rest.split_once('.') {
+            None => (time_of(rest.strip_suffix("-kept").unwrap_or(rest))?, None),
+            Some((time, rest)) => {
+                let (ms, history) = rest.split_once('-').filter(|(ms, _)| ms.len() == 3)?;
+                (time_of(time)? + ms.parse::<u64>().ok()?, Some(History::parse(history)?))
+            }
+        };
+        Some(Backup { name: name.to_owned(), node: NodeId(node.parse().ok()?), began_ms, history })
+    }
+}
+
+fn dated(ms: u64) -> io::Result<String> {
+    let at = time::OffsetDateTime::from_unix_timestamp((ms / 1000) as i64).map_err(io::Error::other)?;
+    let ((year, month, day), (hour, minute, second)) = (at.to_calendar_date(), at.to_hms());
+    Ok(format!("{year:04}{:02}{day:02}-{hour:02}{minute:02}{second:02}", u8::from(month)))
+}
+
+/// Unix milliseconds of `YYYYMMDD-HHMMSS`.
+fn time_of(text: &str) -> Option<u64> {
+    let (day, time) = text.split_once('-').filter(|(day, time)| (day.len(), time.len()) == (8, 6))?;
+    let parts = |digits: &str| digits.parse::<u32>().ok().map(|n| (n / 10_000, (n / 100 % 100) as u8, (n % 100) as u8));
+    let ((year, month, day), (hour, minute, second)) = (parts(day)?, parts(time)?);
+    let date = time::Date::from_calendar_date(year as i32, month.try_into().ok()?, day).ok()?;
+    u64::try_from(date.with_hms(hour as u8, minute, second).ok()?.assume_utc().unix_timestamp() * 1000).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stored_names_keep_their_meaning_and_other_names_have_none() {
+        let (names, history) = (Names::new("a/b"), History::new(WallTime(1_798_346_000_000), ClusterUuid(0xfab_cdef)));
+        let read = |name: &str| names.parse_backup(name).map(|backup| (backup.node.0, backup.began_ms, backup.history));
+        let new = "a_b-2-20261227-043650.007-1a2b5c64680bcdef.rdb";
+        assert_eq!(names.backup(NodeId(2), 1_798_346_210_007, Some(history)).unwrap(), new);
+        assert_eq!(read(new), Some((2, 1_798_346_210_007, Some(history))));
+        assert_eq!(names.backup(NodeId(2), 1_798_346_210_007, None).unwrap(), "a_b-2-20261227-043650.rdb");
+        for old in ["a_b-2-20261227-043650.rdb", "a_b-2-20261227-043650-kept.rdb"] {
+            assert_eq!(read(old), Some((2, 1_798_346_210_000, None)));
+        }
+        assert_eq!(names.parse_copy("a_b-1a2b5c64680bcdef-is-a-copy.txt"), Some(history));
+        for other in ["a_b-1-empty.rdb", "a_b-1-notes.rdb", "a_b-2-1-20261227-043650.rdb", "a_bb-1-20261227-043650.rdb"]
+        {
+            assert_eq!((read(other), names.parse_copy(other)), (None, None), "{other}");
+        }
+    }
+
+    #[test]
+    fn names_have_a_history_only_when_all_nodes_can_read_it() {
+        let view = |cluster_version| RoutingView { uuid: Some(ClusterUuid(1)), cluster_version, ..Default::default() };
+        assert_eq!([16, 17].map(|version| History::of(&view(version)).is_some()), [false, true]);
+    }
+}
