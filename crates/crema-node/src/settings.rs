@@ -296,10 +296,14 @@ macro_rules! settings { ($define:ident) => { $define! {
     /// With backup_dir: how many backups this node keeps there, 1 to 100000. It deletes its older ones.
     backup_keep: usize = 7 { DISK, env = "CREMA_BACKUP_KEEP", flag = "N", between(1, 100_000) } => backup_keep: usize;
 
-    /// With backup_dir: a new cluster, or one that has lost all its data, restores its newest backup before it serves.
-    /// Set both on all nodes, with a directory that they share.
+    /// A new cluster, or one that has lost all its data, restores its newest backup before it serves.
+    /// Set it on all nodes, with backup_dir or restore_from.
     restore_backup: bool = false { DISK, env = "CREMA_RESTORE_BACKUP", flag = "BOOL", alone = "true" }
         => restore_backup: bool;
+
+    /// With restore_backup: the directory or s3://BUCKET/PATH that a restore reads instead of backup_dir. The node changes
+    /// nothing there. For a drill, set it to backup_dir of the original cluster, and keep the name of that cluster.
+    restore_from: Option<PathBuf> { DISK, env = "CREMA_RESTORE_FROM", flag = "DIR" } => restore_from: Option<PathBuf>;
 
     /// Maximum bytes per second of all snapshot transfers from this node to others, after compression, 4mb to 1tb.
     /// Requests and heartbeats do not wait for snapshot transfers, but share the network with them.

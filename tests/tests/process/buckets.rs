@@ -125,6 +125,25 @@ fn a_drill_in_the_same_directory_neither_deletes_nor_replaces_the_backups_of_its
 }
 
 #[test]
+fn a_drill_reads_the_backups_of_its_original_and_writes_its_own_elsewhere() {
+    let _turn = turn().unwrap();
+    let [theirs, own] = [(); 2].map(|()| Scratch::new().unwrap());
+    let flag = |name: &str, dir: &Scratch| format!("--{name}={}", dir.path().display());
+    let files = |dir: &Scratch| std::fs::read_dir(dir.path()).unwrap().count();
+    let original = Cluster::ready_keeping(Keeps::Memory, 1, 1, &[&flag("backup-dir", &theirs)]).unwrap();
+    run_all(&mut client(&original, 1), "SET k original\nSAVE");
+    let flags = [&flag("restore-from", &theirs)[..], &flag("backup-dir", &own), "--restore-backup"];
+    let mut drill = Cluster::ready_keeping(Keeps::Memory, 1, 1, &flags).unwrap();
+    dialogue(&mut client(&drill, 1), "GET k -> original\nSET k drill -> OK\nSAVE -> OK");
+    // Each has a backup, and its second name.
+    assert_eq!([&theirs, &own].map(files), [2, 2]);
+
+    std::fs::read_dir(theirs.path()).unwrap().for_each(|file| std::fs::remove_file(file.unwrap().path()).unwrap());
+    lose_all_data(&mut drill);
+    wait_until("the reason", || shows(&drill, 1, "/readyz", "check restore_from"));
+}
+
+#[test]
 fn a_damaged_backup_keeps_clients_waiting_after_a_recovery_until_it_is_gone() {
     let _turn = turn().unwrap();
     let scratch = Scratch::new().unwrap();

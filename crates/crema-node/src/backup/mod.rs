@@ -93,6 +93,8 @@ pub(crate) struct Status {
 #[derive(Debug, Default)]
 pub(crate) struct Backups {
     pub directory: Option<Directory>,
+    /// What a restore reads. `None` without `restore_backup`.
+    pub source: Option<Directory>,
     pub driver: OnceLock<(Inputs, Client)>,
     pub restore: restore_gate::RestoreGate,
     users: Arc<Users>,
@@ -120,8 +122,9 @@ impl Drop for Running<'_> {
 }
 
 impl Backups {
-    pub(crate) fn new(directory: Option<Directory>, restores: bool, users: Arc<Users>) -> Backups {
-        Backups { directory, restore: restore_gate::RestoreGate::new(restores), users, ..Backups::default() }
+    pub(crate) fn new(directory: Option<Directory>, source: Option<Directory>, users: Arc<Users>) -> Backups {
+        let restore = restore_gate::RestoreGate::new(source.is_some());
+        Backups { directory, source, restore, users, ..Backups::default() }
     }
 
     /// Takes the time of a backup from before the node's start.

@@ -42,7 +42,7 @@ impl Stage {
 #[derive(Debug, Default)]
 pub(crate) struct RestoreGate {
     /// The setting `restore_backup`.
-    pub(crate) is_wanted: bool,
+    is_wanted: bool,
     is_closed: AtomicBool,
     news: Mutex<Option<String>>,
 }

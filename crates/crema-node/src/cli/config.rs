@@ -197,8 +197,10 @@ impl Config {
         if requirepass.is_some() && acl.default_is_open().is_some() {
             warnings.push("requirepass_file has no effect, because acl_file has the user default".to_owned());
         }
-        for dir in
-            [&self.data_dir, &self.state_dir, &self.backup_dir].into_iter().flatten().filter(|dir| dir.starts_with("~"))
+        for dir in [&self.data_dir, &self.state_dir, &self.backup_dir, &self.restore_from]
+            .into_iter()
+            .flatten()
+            .filter(|dir| dir.starts_with("~"))
         {
             warnings
                 .push(format!("{} is in a directory with the name ~, and not in your home directory", dir.display()));

@@ -252,13 +252,16 @@ impl NodeConfig {
             }
             (_, password, _) => password.iter().try_for_each(crate::net::credentials::check_password)?,
         }
-        if self.restore_backup && self.backup_dir.is_none() {
-            return Err("restore_backup needs backup_dir: set it to the directory with the backups".to_owned());
+        if self.restore_backup && self.backup_dir.is_none() && self.restore_from.is_none() {
+            return Err(
+                "restore_backup needs backup_dir or restore_from: set one to the directory with the backups".to_owned()
+            );
         }
         let is_url = |dir: &&PathBuf| dir.to_string_lossy().contains("://") && !dir.exists();
-        if self.backup_dir.as_ref().filter(is_url).is_some_and(|url| !cfg!(feature = "cli") || in_bucket(url).is_none())
-        {
-            return Err("backup_dir must be a directory, or s3://BUCKET/PATH in the crema program".to_owned());
+        for (key, dir) in [("backup_dir", &self.backup_dir), ("restore_from", &self.restore_from)] {
+            if dir.as_ref().filter(is_url).is_some_and(|url| !cfg!(feature = "cli") || in_bucket(url).is_none()) {
+                return Err(format!("{key} must be a directory, or s3://BUCKET/PATH in the crema program"));
+            }
         }
         if self.copy_of.is_some() && self.data_dir.is_none() {
             return Err("copy_of needs data_dir: set it to the copied directory".to_owned());

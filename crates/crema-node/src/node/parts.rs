@@ -104,8 +104,10 @@ pub(super) fn front_config(
     front.client_memory = clients;
     front.durable = config.data_dir.is_some();
     let (owner, keep) = ((config.cluster.as_str(), config.node_id), config.backup_keep);
-    let directory = config.backup_dir.clone().map(|path| Directory::new(path, owner, keep, config.backup_interval_s));
-    front.backups = Arc::new(Backups::new(directory, config.restore_backup, front.users.clone()));
+    let directory = |path: &std::path::PathBuf| Directory::new(path.clone(), owner, keep, config.backup_interval_s);
+    let source = config.restore_from.as_ref().or(config.backup_dir.as_ref()).filter(|_| config.restore_backup);
+    let (target, source) = (config.backup_dir.as_ref().map(directory), source.map(directory));
+    front.backups = Arc::new(Backups::new(target, source, front.users.clone()));
     front
 }
 

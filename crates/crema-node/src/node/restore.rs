@@ -79,7 +79,7 @@ impl Attempt {
     fn run(&mut self) -> Done {
         let (front, this, mut cluster) = (self.node.front.clone(), self.view.this, self.cluster());
         let has_written = matches!(Stage::of(&self.view), Some(Stage::Running { has_written: true, .. }));
-        let Some(directory) = front.backups.directory.as_ref().filter(|_| front.backups.restore.is_wanted) else {
+        let Some(directory) = &front.backups.source else {
             return self
                 .end(format!("Node {this} has given up its restore. The cluster may have a part of the backup."));
         };
@@ -98,6 +98,9 @@ impl Attempt {
                 return Err(failed(format!("{place} has only backups of a copy, such as {other}. {UNMARK}")));
             }
             (None, None) if has_written => return Err(failed(format!("{place} has no backup any more"))),
+            (None, None) if front.backups.directory.as_ref().is_none_or(|own| own.path != directory.path) => {
+                return Err(failed(format!("{place} has no backup of this cluster: check restore_from and cluster")));
+            }
             (None, None) => return self.end(format!("The cluster starts empty, because {place} has no backup of it.")),
         };
         // An outdated view, or a late end of an earlier attempt, must not let it write beside clients.

@@ -64,7 +64,8 @@ const OTHER_NAMES: &[(&str, &str)] = &[
     ("otlp_addr trace_one_in", "with_traces"),
 ];
 /// The program around a node chooses its id, its processes, its log, and when it restores a backup.
-const NOT_FOR_PROGRAMS: &[&str] = &["node_id_from_hostname", "parent_process", "restore_backup", "log", "log_format"];
+const NOT_FOR_PROGRAMS: &[&str] =
+    &["node_id_from_hostname", "parent_process", "restore_backup", "restore_from", "log", "log_format"];
 
 #[test]
 fn each_setting_has_its_method_in_the_rust_api() {

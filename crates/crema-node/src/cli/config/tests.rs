@@ -54,6 +54,7 @@ fn the_sample_with_every_key_uncommented_loads_and_equals_the_defaults() {
                     "data_dir",
                     "state_dir",
                     "backup_dir",
+                    "restore_from",
                     "otlp_addr",
                     "copy_of",
                     "sentinel_addr",
