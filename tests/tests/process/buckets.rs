@@ -104,7 +104,7 @@ fn an_emptied_cluster_serves_only_after_its_newest_backup_is_back_although_the_r
     cluster.wait_ready(REPLY).unwrap();
     dialogue(&mut c, "DBSIZE -> 0\nSET new v -> OK\nSAVE -> OK");
     let names = bucket.names().unwrap();
-    assert!(names.len() == 3 && names[2] == "shop/crema-2-empty.rdb", "{names:?}");
+    assert!(names.len() == 2 && names.iter().all(|name| !name.contains("empt")), "{names:?}");
 }
 
 #[test]
@@ -141,6 +141,27 @@ fn a_drill_reads_the_backups_of_its_original_and_writes_its_own_elsewhere() {
     std::fs::read_dir(theirs.path()).unwrap().for_each(|file| std::fs::remove_file(file.unwrap().path()).unwrap());
     lose_all_data(&mut drill);
     wait_until("the reason", || shows(&drill, 1, "/readyz", "check restore_from"));
+}
+
+#[test]
+fn deleted_keys_and_users_stay_deleted_after_a_restore() {
+    let _turn = turn().unwrap();
+    let scratch = Scratch::new().unwrap();
+    let users = scratch.path().join("users.acl");
+    std::fs::write(&users, "user of-file on >p\n").unwrap();
+    let [dir, users] =
+        [format!("--backup-dir={}", scratch.path().display()), format!("--acl-file={}", users.display())];
+    let mut cluster = Cluster::ready_keeping(Keeps::Memory, 1, 1, &[&dir, &users, "--restore-backup"]).unwrap();
+    let mut restart_after = |commands: &str, expected: &str| {
+        run_all(&mut client(&cluster, 1), commands);
+        lose_all_data(&mut cluster);
+        cluster.wait_ready(REPLY).unwrap();
+        dialogue(&mut client(&cluster, 1), expected);
+    };
+    let without = "DBSIZE -> 0\nACL USERS -> [default]";
+    restart_after("SET k v\nACL SETUSER app on >p\nSAVE\nDEL k\nACL DELUSER app of-file\nSAVE", without);
+    restart_after("SET k v\nACL SETUSER app on >p\nSAVE", "DBSIZE -> 1\nACL USERS -> [app default]");
+    restart_after("DEL k\nACL DELUSER app\nSAVE", without);
 }
 
 #[test]

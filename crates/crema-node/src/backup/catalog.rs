@@ -1,7 +1,7 @@
 //! The rules about the backups of one place: which one to restore, which ones to delete, and which cluster is a copy.
 //! See `docs/design/backup.md`.
 
-use super::names::{Backup, History, Names};
+use super::names::{Backup, Content, History, Names};
 use crema_core::WallTime;
 use std::collections::BTreeSet;
 
@@ -15,6 +15,8 @@ pub(crate) struct Origin {
     pub(super) since: WallTime,
     pub(super) history: Option<History>,
     pub(super) role: Role,
+    /// Its history has begun with the restore of a backup.
+    pub(super) was_restored: bool,
 }
 
 /// What a history is for the others in its place.
@@ -70,33 +72,50 @@ impl Catalog {
         all.filter(|other| *other > own && !other.has_id_of(own) && is_unmarked(*other) && is_unmarked(own)).collect()
     }
 
+    /// All backups, except empty ones whose history has never had the data.
+    fn trusted(&self) -> impl Iterator<Item = &Backup> {
+        let with_keys = self.backups.iter().filter(|backup| backup.content == Content::Keys);
+        let had_keys = BTreeSet::from_iter(with_keys.map(|backup| backup.history));
+        self.backups.iter().filter(move |backup| backup.content != Content::Empty || had_keys.contains(&backup.history))
+    }
+
     /// The backup for a cluster without data.
     pub(crate) fn to_restore(&self, own: Option<History>, now_ms: u64) -> Option<&Backup> {
-        let allowed = self.backups.iter().filter(|backup| has_id(backup, own) || !self.is_of_copy(backup));
-        allowed.max_by_key(|backup| (has_id(backup, own), backup.began_ms <= now_ms + MAX_SKEW_MS, backup.began_ms))
+        let is_allowed = |backup: &&Backup| has_id(backup, own) || !self.is_of_copy(backup);
+        let rank = |backup: &&Backup| (has_id(backup, own), backup.began_ms <= now_ms + MAX_SKEW_MS, backup.began_ms);
+        // An empty backup still has users, settings and functions.
+        let any = || self.backups.iter().filter(is_allowed).max_by_key(rank);
+        self.trusted().filter(is_allowed).max_by_key(rank).or_else(any)
     }
 
     /// The newest backup, if another cluster has written it, and a restore takes `chosen` instead.
     pub(crate) fn ignored(&self, chosen: Option<&Backup>) -> Option<&Backup> {
-        self.backups.first().filter(|newest| chosen.is_none_or(|chosen| chosen.history != newest.history))
+        self.trusted().next().filter(|newest| chosen.is_none_or(|chosen| chosen.history != newest.history))
     }
 
-    /// What the node of `new` deletes, so that it has `keep` backups. The oldest first.
+    /// What the node of `new` deletes, so that it has `keep` backups with keys. The oldest first.
     pub(super) fn outdated(&self, new: &Backup, origin: &Origin, keep: usize) -> Vec<&Backup> {
         let has_ended = |other, own| {
             origin.role == Role::Successor && other < own && self.marker_of(other).or(self.marker_of(own)).is_none()
         };
-        // After the clock was set back, the new one is not the first.
-        let others = self.backups.iter().filter(|backup| backup.node == new.node && backup.name != new.name);
         let mut ended = BTreeSet::new();
-        let own = others.filter(|backup| match (backup.history, origin.history) {
+        let mut may_go = |backup: &Backup| match (backup.history, origin.history) {
+            _ if new.content != Content::Keys => backup.content != Content::Keys && backup.history == new.history,
             (None, None) => backup.began_ms / 1000 >= origin.since.0 / 1000,
             (Some(history), Some(own)) if history == own => true,
-            // The last one stays, because it may have data that the cluster has lost.
-            (Some(history), Some(own)) => has_ended(history, own) && !ended.insert(history),
+            // The last one with keys stays, because it may have data that the cluster has lost.
+            (Some(history), Some(own)) => {
+                has_ended(history, own) && (backup.content != Content::Keys || !ended.insert(history))
+            }
             _ => false,
-        });
-        let mut outdated = Vec::from_iter(own.skip(keep.saturating_sub(1)));
+        };
+        // After the clock was set back, the new one is not the first.
+        let others = self.backups.iter().filter(|backup| backup.node == new.node && backup.name != new.name);
+        let (mut outdated, mut with_keys) = (Vec::new(), 1);
+        for backup in others.filter(|backup| may_go(backup)) {
+            with_keys += usize::from(backup.content == Content::Keys);
+            outdated.extend((backup.content != Content::Keys || with_keys > keep).then_some(backup));
+        }
         outdated.reverse();
         outdated
     }
@@ -118,7 +137,11 @@ mod tests {
     }
 
     fn backup(second: u64, history: impl Into<Option<History>>) -> String {
-        Names::new("c").backup(NodeId(1), second * 1000, history.into()).unwrap()
+        Names::new("c").backup(NodeId(1), second * 1000, history.into(), Content::Keys).unwrap()
+    }
+
+    fn without_keys(second: u64, history: History, content: Content) -> String {
+        Names::new("c").backup(NodeId(1), second * 1000, Some(history), content).unwrap()
     }
 
     fn marker(history: History) -> String {
@@ -190,5 +213,26 @@ mod tests {
         assert_eq!(restored(&files, history(9, 2)), Some(2));
         files.extend(["c-2-19700101-000003-kept.rdb", "c-1-empty.rdb", "c-1-unfinished"].map(String::from));
         assert_eq!(restored(&files, history(9, 2)), Some(3));
+    }
+
+    #[test]
+    fn an_empty_backup_counts_only_if_its_cluster_has_had_the_data() {
+        let [first, second, new] = [(1, 1), (4, 2), (9, 3)].map(|(since, id)| history(since, id));
+        let with = |last: String| restored(&[backup(2, first), last], new);
+        assert_eq!(with(without_keys(3, first, Content::Empty)), Some(3));
+        assert_eq!(with(without_keys(5, second, Content::Emptied)), Some(5));
+        assert_eq!(with(without_keys(5, second, Content::Empty)), Some(2));
+        assert_eq!(with(without_keys(5, history(4, 3), Content::Empty)), Some(2));
+        assert_eq!(restored(&[without_keys(5, second, Content::Empty)], new), Some(5));
+    }
+
+    #[test]
+    fn an_empty_backup_replaces_only_an_empty_one_of_its_history() {
+        let (earlier, own) = (history(1, 1), history(3, 2));
+        let mut files = vec![without_keys(2, earlier, Content::Emptied), backup(4, own), backup(5, own)];
+        files.extend([6, 7].map(|second| without_keys(second, own, Content::Empty)));
+        assert_eq!(deleted(&files, Role::Successor), [6]);
+        files.push(backup(8, own));
+        assert_eq!(deleted(&files, Role::Successor), [2, 4, 6, 7]);
     }
 }

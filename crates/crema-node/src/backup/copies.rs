@@ -110,6 +110,7 @@ impl Watcher {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::backup::names::Content;
     use crema_core::{ClusterUuid, NodeId, WallTime};
     use std::cell::Cell;
 
@@ -122,7 +123,7 @@ mod tests {
         let mut role_after =
             |hours: u32| watcher.look(|| Some(younger), start.after(PROOF_TIME * hours)).unwrap().unwrap().1;
         assert_eq!([0, 1].map(&mut role_after), [Role::Unproven; 2]);
-        let backup = directory.names.backup(NodeId(1), 3, Some(younger)).unwrap();
+        let backup = directory.names.backup(NodeId(1), 3, Some(younger), Content::Keys).unwrap();
         std::fs::write(dir.path().join(backup), "").unwrap();
         assert_eq!([2, 3].map(&mut role_after), [Role::Unproven, Role::Successor]);
 

@@ -1,7 +1,7 @@
 //! The backups that this node writes into `backup_dir`: their schedule, their publication and their rotation.
 
 use super::catalog::{Catalog, Origin, Role};
-use super::names::Names;
+use super::names::{Content, Names};
 use super::store::{self, Store, Upload};
 use super::{Backups, Sink, Status};
 use crate::clock;
@@ -137,7 +137,12 @@ pub(super) struct NewFile {
 impl NewFile {
     fn name(&self, keys: u64) -> io::Result<String> {
         let Directory { names, node, .. } = &self.directory;
-        if keys == 0 { Ok(names.empty(*node)) } else { names.backup(*node, self.began_ms, self.origin.history) }
+        let content = match keys {
+            0 if self.origin.was_restored => Content::Emptied,
+            0 => Content::Empty,
+            _ => Content::Keys,
+        };
+        names.backup(*node, self.began_ms, self.origin.history, content)
     }
 
     fn take_or_create(&mut self) -> io::Result<Open> {

@@ -16,15 +16,16 @@ pub(crate) mod store;
 use crate::clock;
 use crate::driver::client::Client;
 use crate::driver::{Input, Inputs};
-use crate::users::Users;
+use crate::users::{Accounts, Users};
 use catalog::{Origin, Role};
 use crema_core::log::export::Export;
-use crema_core::operation::rdb::file::{Flavour, USER_FIELD};
+use crema_core::operation::rdb::file::{FileWriter, Flavour, REMOVED_USER_FIELD, USER_FIELD};
 use crema_shard::message::shared::Name;
 use crema_shard::{BackupEvent, BackupRequest, RoutingView};
 use crossbeam::channel::{Receiver, unbounded};
 use directory::Directory;
 use names::History;
+use restore_gate::{RestoreGate, Stage};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
@@ -96,7 +97,7 @@ pub(crate) struct Backups {
     /// What a restore reads. `None` without `restore_backup`.
     pub source: Option<Directory>,
     pub driver: OnceLock<(Inputs, Client)>,
-    pub restore: restore_gate::RestoreGate,
+    pub restore: RestoreGate,
     users: Arc<Users>,
     status: Mutex<Status>,
 }
@@ -123,7 +124,7 @@ impl Drop for Running<'_> {
 
 impl Backups {
     pub(crate) fn new(directory: Option<Directory>, source: Option<Directory>, users: Arc<Users>) -> Backups {
-        let restore = restore_gate::RestoreGate::new(source.is_some());
+        let restore = RestoreGate::new(source.is_some());
         Backups { directory, source, restore, users, ..Backups::default() }
     }
 
@@ -209,7 +210,8 @@ impl Backups {
     fn origin(&self, view: &RoutingView) -> Origin {
         let history = History::of(view);
         let role = self.lock().role.filter(|(seen, _)| Some(*seen) == history).map(|(_, role)| role);
-        Origin { since: view.since, history, role: role.unwrap_or_default() }
+        let was_restored = Stage::of(view) == Some(Stage::Restored { generation: view.generation });
+        Origin { since: view.since, history, role: role.unwrap_or_default(), was_restored }
     }
 
     /// Returns the number of keys.
@@ -225,11 +227,7 @@ impl Backups {
                     (0..WINDOW).try_for_each(|_| running.ask(BackupRequest::Next))?;
                     self.lock().keys_expected = keys;
                     export.file().field(b"ctime", (clock::now().wall.0 / 1000).to_string().as_bytes());
-                    // The others are in the files of the nodes. An import would override these for good.
-                    let accounts = self.users.accounts();
-                    for user in accounts.all().filter(|user| accounts.is_stored(&Name::User(user.name.clone()))) {
-                        export.file().field(USER_FIELD, &[&user.name[..], &user.describe()].join(&b' '));
-                    }
+                    write_table(&self.users.accounts(), export.file());
                 }
                 BackupEvent::Chunk { shard, data, is_urgent } => {
                     running.ask(BackupRequest::Next)?;
@@ -253,6 +251,17 @@ impl Backups {
                 BackupEvent::Again(why) | BackupEvent::Failed(why) => return Err(why),
             }
             sink.write(export.file().take())?;
+        }
+    }
+}
+
+/// Only what commands have changed. The rest is in the files of the nodes, which a restore would override for good.
+fn write_table(accounts: &Accounts, file: &mut FileWriter) {
+    for name in accounts.table().entries.keys() {
+        let Name::User(name) = name else { continue };
+        match accounts.get(name) {
+            Some(account) => file.field(USER_FIELD, &[&name[..], &account.user.describe()].join(&b' ')),
+            None => file.field(REMOVED_USER_FIELD, name),
         }
     }
 }

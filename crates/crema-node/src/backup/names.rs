@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! CLUSTER-NODE-YYYYMMDD-HHMMSS.mmm-HISTORY.rdb   a backup, with the time of its start in UTC
+//! the same with -empty.rdb or -emptied.rdb       one without keys: see `Content`
 //! CLUSTER-HISTORY-is-a-copy.txt                  an older cluster has run beside this one
 //! CLUSTER-NODE-HISTORY-unfinished                is being written, on disk
 //! CLUSTER-NODE-latest                            a second name of the last backup, on disk
@@ -52,6 +53,26 @@ impl fmt::Display for History {
     }
 }
 
+/// Whether a backup has keys.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Content {
+    Keys,
+    /// Its cluster may just have lost all data.
+    Empty,
+    /// Its cluster has restored a backup before, so the keys were deleted or have expired.
+    Emptied,
+}
+
+impl Content {
+    fn ending(self) -> &'static str {
+        match self {
+            Content::Keys => "",
+            Content::Empty => "-empty",
+            Content::Emptied => "-emptied",
+        }
+    }
+}
+
 /// What the name of a backup says.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Backup {
@@ -59,6 +80,7 @@ pub(crate) struct Backup {
     pub(super) node: NodeId,
     pub(crate) began_ms: u64,
     pub(super) history: Option<History>,
+    pub(super) content: Content,
 }
 
 /// Those of all clusters with one name.
@@ -104,21 +126,34 @@ impl Names {
         History::parse(name.strip_prefix(&self.prefix)?.strip_suffix(COPY)?)
     }
 
-    pub(super) fn backup(&self, node: NodeId, began_ms: u64, history: Option<History>) -> io::Result<String> {
-        let rest = history.map(|history| format!(".{:03}-{history}", began_ms % 1000)).unwrap_or_default();
+    pub(super) fn backup(
+        &self,
+        node: NodeId,
+        began_ms: u64,
+        history: Option<History>,
+        content: Content,
+    ) -> io::Result<String> {
+        let rest = match history {
+            Some(history) => format!(".{:03}-{history}{}", began_ms % 1000, content.ending()),
+            None if content == Content::Keys => String::new(),
+            None => return Ok(self.empty(node)),
+        };
         Ok(self.of_node(node, &format!("{}{rest}.rdb", dated(began_ms)?)))
     }
 
     pub(super) fn parse_backup(&self, name: &str) -> Option<Backup> {
         let (node, rest) = name.strip_prefix(&self.prefix)?.strip_suffix(".rdb")?.split_once('-')?;
-        let (began_ms, history) = match rest.split_once('.') {
-            None => (time_of(rest.strip_suffix("-kept").unwrap_or(rest))?, None),
+        let (began_ms, history, content) = match rest.split_once('.') {
+            None => (time_of(rest.strip_suffix("-kept").unwrap_or(rest))?, None, Content::Keys),
             Some((time, rest)) => {
-                let (ms, history) = rest.split_once('-').filter(|(ms, _)| ms.len() == 3)?;
-                (time_of(time)? + ms.parse::<u64>().ok()?, Some(History::parse(history)?))
+                let (ms, rest) = rest.split_once('-').filter(|(ms, _)| ms.len() == 3)?;
+                let with = |content: Content| Some((History::parse(rest.strip_suffix(content.ending())?)?, content));
+                let (history, content) =
+                    [Content::Keys, Content::Empty, Content::Emptied].into_iter().find_map(with)?;
+                (time_of(time)? + ms.parse::<u64>().ok()?, Some(history), content)
             }
         };
-        Some(Backup { name: name.to_owned(), node: NodeId(node.parse().ok()?), began_ms, history })
+        Some(Backup { name: name.to_owned(), node: NodeId(node.parse().ok()?), began_ms, history, content })
     }
 }
 
@@ -146,9 +181,15 @@ mod tests {
         let (names, history) = (Names::new("a/b"), History::new(WallTime(1_798_346_000_000), ClusterUuid(0xfab_cdef)));
         let read = |name: &str| names.parse_backup(name).map(|backup| (backup.node.0, backup.began_ms, backup.history));
         let new = "a_b-2-20261227-043650.007-1a2b5c64680bcdef.rdb";
-        assert_eq!(names.backup(NodeId(2), 1_798_346_210_007, Some(history)).unwrap(), new);
+        assert_eq!(names.backup(NodeId(2), 1_798_346_210_007, Some(history), Content::Keys).unwrap(), new);
         assert_eq!(read(new), Some((2, 1_798_346_210_007, Some(history))));
-        assert_eq!(names.backup(NodeId(2), 1_798_346_210_007, None).unwrap(), "a_b-2-20261227-043650.rdb");
+        assert_eq!(
+            names.backup(NodeId(2), 1_798_346_210_007, None, Content::Keys).unwrap(),
+            "a_b-2-20261227-043650.rdb"
+        );
+        for (ending, content) in [("-empty.rdb", Content::Empty), ("-emptied.rdb", Content::Emptied)] {
+            assert_eq!(names.parse_backup(&new.replace(".rdb", ending)).unwrap().content, content);
+        }
         for old in ["a_b-2-20261227-043650.rdb", "a_b-2-20261227-043650-kept.rdb"] {
             assert_eq!(read(old), Some((2, 1_798_346_210_000, None)));
         }

@@ -14,27 +14,35 @@ use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 pub(crate) enum Stage {
     /// Only this node writes keys. Each of its attempts has a number of its own.
     Running { node: NodeId, attempt: u64, has_written: bool },
-    /// It has finished, or was not needed.
+    /// It has finished in this generation of the table. 0.2.0 reads it as `Over`.
+    Restored { generation: u32 },
+    /// It was not needed, or was given up.
     Over,
 }
 
 impl Stage {
     /// `None` in a new cluster. The loss of all data gives a new table, too.
     pub(crate) fn of(view: &RoutingView) -> Option<Stage> {
-        let running = |entry: &Bytes| match Vec::from_iter(str::from_utf8(entry).ok()?.split(' '))[..] {
+        let parse = |entry: &Bytes| match Vec::from_iter(str::from_utf8(entry).ok()?.split(' '))[..] {
             [step @ ("checks" | "loads"), node, attempt] => Some(Stage::Running {
                 node: NodeId(node.parse().ok()?),
                 attempt: attempt.parse().ok()?,
                 has_written: step == "loads",
             }),
+            ["restored", generation] => Some(Stage::Restored { generation: generation.parse().ok()? }),
             _ => None,
         };
-        view.shared.entries.get(&Name::Restore).map(|entry| running(entry).unwrap_or(Stage::Over))
+        view.shared.entries.get(&Name::Restore).map(|entry| parse(entry).unwrap_or(Stage::Over))
     }
 
     pub(crate) fn encode(self) -> Bytes {
-        let Stage::Running { node, attempt, has_written } = self else { return "over".into() };
-        format!("{} {} {attempt}", if has_written { "loads" } else { "checks" }, node.0).into()
+        match self {
+            Stage::Running { node, attempt, has_written } => {
+                format!("{} {} {attempt}", if has_written { "loads" } else { "checks" }, node.0).into()
+            }
+            Stage::Restored { generation } => format!("restored {generation}").into(),
+            Stage::Over => "over".into(),
+        }
     }
 }
 
@@ -97,8 +105,8 @@ mod tests {
         };
         assert_eq!([0, 15, 16].map(|version| holds(None, version)), [[false, true], [false, false], [false, true]]);
         assert_eq!(
-            ["checks 3 7", "loads 3 8", "over"].map(|entry| holds(Some(entry), 16)),
-            [[true; 2], [true; 2], [false; 2]]
+            ["checks 3 7", "loads 3 8", "restored 2", "over"].map(|entry| holds(Some(entry), 16)),
+            [[true; 2], [true; 2], [false; 2], [false; 2]]
         );
     }
 }

@@ -22,6 +22,7 @@ pub(crate) struct Content {
     /// The memory of one copy of the keys.
     pub(crate) bytes: u64,
     pub(crate) users: Vec<Vec<u8>>,
+    pub(crate) removed_users: Vec<Vec<u8>>,
 }
 
 impl Restore<'_> {
@@ -33,6 +34,7 @@ impl Restore<'_> {
             match record {
                 Record::Key(key) => content.bytes += memory_of(&key).map_err(|why| unfit(why, &key.name))?,
                 Record::User(user) => content.users.push(user),
+                Record::RemovedUser(name) => content.removed_users.push(name),
                 Record::Unfit(why, name) => return Err(unfit(why, &name)),
                 _ => {}
             }
@@ -53,7 +55,8 @@ impl Restore<'_> {
                 Record::Library(source) => libraries::load(&mut for_code, &source, true),
                 Record::Script(source) => for_code.call(0, &[b"SCRIPT", b"LOAD", &source], |_| Ok(())),
                 Record::Token(token) => for_code.raise_token(token),
-                Record::Key(_) | Record::User(_) | Record::Unfit(..) | Record::OfModule(_) => Ok(()),
+                Record::Key(_) | Record::Unfit(..) | Record::OfModule(_) => Ok(()),
+                Record::User(_) | Record::RemovedUser(_) => Ok(()),
             })
         })?;
         Ok(tally.written)

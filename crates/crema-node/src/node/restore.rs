@@ -126,10 +126,12 @@ impl Attempt {
             cluster.flush()?;
         }
         content.users.iter().try_for_each(|user| cluster.set_user(user))?;
+        content.removed_users.iter().try_for_each(|name| cluster.call(0, &[b"ACL", b"DELUSER", name], |_| Ok(())))?;
         let keys = restore.load(&cluster, self.view.shards.iter().map(|shard| shard.range.start).collect())?;
         let keys = units::counted(keys as usize, "key");
         let note = ignored.map(|other| format!(" It has ignored {other}, which another cluster has written."));
-        self.end(format!("Node {this} has restored {keys} from {backup}.{}", note.unwrap_or_default()))
+        let event = format!("Node {this} has restored {keys} from {backup}.{}", note.unwrap_or_default());
+        self.end_as(Stage::Restored { generation: self.view.generation }, event)
     }
 
     /// The backup of a full cache can exceed the limit a little, and eviction takes care of that.
@@ -154,7 +156,11 @@ impl Attempt {
     }
 
     fn end(&mut self, event: String) -> Done {
-        if self.advance(Stage::Over) {
+        self.end_as(Stage::Over, event)
+    }
+
+    fn end_as(&mut self, last: Stage, event: String) -> Done {
+        if self.advance(last) {
             self.node.front.telemetry.operator_change(event);
         }
         Ok(())

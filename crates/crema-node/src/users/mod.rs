@@ -134,6 +134,11 @@ impl Accounts {
         self.changed(|new| new.table = self.table.edited(&change.edits).map_or_else(|| self.table.clone(), Arc::new))
     }
 
+    /// The one from which they come.
+    pub(crate) fn table(&self) -> &Shared {
+        &self.table
+    }
+
     /// Whether the cluster's table has it.
     pub(crate) fn is_stored(&self, name: &Name) -> bool {
         self.table.entries.contains_key(name)

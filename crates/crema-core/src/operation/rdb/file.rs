@@ -23,6 +23,8 @@ pub const SCRIPT_FIELD: &[u8] = b"lua";
 pub const TOKEN_FIELD: &[u8] = b"crema-token";
 /// The one with the name of a user and its rules, as in ACL LIST.
 pub const USER_FIELD: &[u8] = b"crema-user";
+/// The one with the name of a user that a command has removed, although the files of the nodes define it.
+pub const REMOVED_USER_FIELD: &[u8] = b"crema-removed-user";
 
 /// The server that has written a file, or can load it. They differ in the lifetimes of fields, and in the newest features of streams.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

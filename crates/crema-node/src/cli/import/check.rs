@@ -137,7 +137,7 @@ impl Survey {
             Item::Record(Record::Library(source)) => self.libraries.add(&source),
             Item::Record(Record::OfModule(name)) if self.modules.len() < MAX_REASONS => _ = self.modules.insert(name),
             Item::Record(Record::User(_)) => self.users += 1,
-            Item::Record(Record::OfModule(_) | Record::Script(_) | Record::Token(_)) => {}
+            Item::Record(Record::OfModule(_) | Record::Script(_) | Record::Token(_) | Record::RemovedUser(_)) => {}
             Item::Commands(commands) => {
                 for command in commands {
                     self.commands += 1;

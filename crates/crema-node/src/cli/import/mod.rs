@@ -312,7 +312,7 @@ impl Import<'_> {
                 users.push(user);
                 Ok(())
             }
-            Record::Unfit(..) | Record::OfModule(_) => Ok(()),
+            Record::Unfit(..) | Record::OfModule(_) | Record::RemovedUser(_) => Ok(()),
         })?;
         self.users.extend(users);
         let there = (tally.equal > 0).then(|| format!(" {} already there.", counted(tally.equal, "was", "were")));
