@@ -165,6 +165,21 @@ fn deleted_keys_and_users_stay_deleted_after_a_restore() {
 }
 
 #[test]
+fn the_newest_backup_returns_although_each_node_has_a_directory_of_its_own() {
+    let _turn = turn().unwrap();
+    let scratch = Scratch::new().unwrap();
+    (1..=3).for_each(|node| std::fs::create_dir(scratch.path().join(node.to_string())).unwrap());
+    let flags = [&format!("--backup-dir={}/{{node}}", scratch.path().display())[..], "--restore-backup", NO_DEADLINE];
+    let mut cluster = Cluster::ready_keeping(Keeps::Memory, 3, 1, &flags).unwrap();
+    for node in [2, 3] {
+        run_all(&mut client(&cluster, node), &format!("SET k of-{node}\nSAVE"));
+        lose_all_data(&mut cluster);
+        cluster.wait_ready(REPLY).unwrap();
+        dialogue(&mut client(&cluster, 1), &format!("GET k -> of-{node}"));
+    }
+}
+
+#[test]
 fn a_damaged_backup_keeps_clients_waiting_after_a_recovery_until_it_is_gone() {
     let _turn = turn().unwrap();
     let scratch = Scratch::new().unwrap();

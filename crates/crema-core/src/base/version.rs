@@ -90,7 +90,7 @@ pub const THREAD_VERSION: u32 = 16;
 pub const RANK_VERSION: u32 = 16;
 /// The table can say which node restores a backup.
 pub const RESTORE_VERSION: u32 = 16;
-/// The names of backups say which cluster has written them.
+/// The names of backups say which cluster has written them, and a restore asks all voters for their backups.
 pub const BACKUP_HISTORY_VERSION: u32 = 17;
 /// A coordinator can reset the write set that the leader of a participant keeps.
 pub const SPECULATION_VERSION: u32 = 16;

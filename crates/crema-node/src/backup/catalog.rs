@@ -93,6 +93,17 @@ impl Catalog {
         self.trusted().next().filter(|newest| chosen.is_none_or(|chosen| chosen.history != newest.history))
     }
 
+    /// At most six names, which lead to the same restore as all of them, also beside those of other places.
+    pub(crate) fn summary(&self, names: &Names, own: Option<History>, now_ms: u64) -> Vec<String> {
+        let mut files = BTreeSet::new();
+        for backup in self.to_restore(own, now_ms).into_iter().chain(self.backups.first()) {
+            let with_keys = self.backups.iter().find(|it| it.history == backup.history && it.content == Content::Keys);
+            files.extend([backup].into_iter().chain(with_keys).map(|it| it.name.clone()));
+            files.extend(backup.history.and_then(|history| self.marker_of(history)).map(|copy| names.copy(copy)));
+        }
+        files.into_iter().collect()
+    }
+
     /// What the node of `new` deletes, so that it has `keep` backups with keys. The oldest first.
     pub(super) fn outdated(&self, new: &Backup, origin: &Origin, keep: usize) -> Vec<&Backup> {
         let has_ended = |other, own| {
@@ -234,5 +245,16 @@ mod tests {
         assert_eq!(deleted(&files, Role::Successor), [6]);
         files.push(backup(8, own));
         assert_eq!(deleted(&files, Role::Successor), [2, 4, 6, 7]);
+    }
+
+    #[test]
+    fn summaries_keep_what_a_restore_must_know() {
+        let [original, copy, new] = [(1, 1), (5, 2), (9, 3)].map(|(since, id)| history(since, id));
+        let summary = |files: &[String]| catalog(files).summary(&Names::new("c"), Some(new), NOW_MS);
+        let first =
+            summary(&[backup(2, original), backup(3, original), backup(6, copy), backup(7, copy), marker(copy)]);
+        assert_eq!((first.len(), restored(&first, new)), (3, Some(3)));
+        let second = summary(&[without_keys(4, original, Content::Empty), backup(0, None)]);
+        assert_eq!([restored(&second, new), restored(&[first, second].concat(), new)], [Some(0), Some(4)]);
     }
 }

@@ -9,6 +9,7 @@ pub(crate) mod bucket;
 pub(crate) mod catalog;
 pub(crate) mod copies;
 pub(crate) mod directory;
+pub(crate) mod listings;
 pub(crate) mod names;
 pub(crate) mod restore_gate;
 pub(crate) mod store;

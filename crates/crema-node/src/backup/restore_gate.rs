@@ -1,6 +1,7 @@
 //! Whether clients must wait for the restore of a backup. The cluster's table decides that, and `node::restore` does the
 //! work. See `docs/design/backup.md`.
 
+use super::listings::Listings;
 use bytes::Bytes;
 use crema_core::NodeId;
 use crema_core::version::RESTORE_VERSION;
@@ -10,8 +11,10 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 
 /// The entry [`Name::Restore`] of the table.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Stage {
+    /// The voters list their backups. It needs cluster version 17.
+    Listing { listings: Listings, has_written: bool },
     /// Only this node writes keys. Each of its attempts has a number of its own.
     Running { node: NodeId, attempt: u64, has_written: bool },
     /// It has finished in this generation of the table. 0.2.0 reads it as `Over`.
@@ -23,20 +26,31 @@ pub(crate) enum Stage {
 impl Stage {
     /// `None` in a new cluster. The loss of all data gives a new table, too.
     pub(crate) fn of(view: &RoutingView) -> Option<Stage> {
-        let parse = |entry: &Bytes| match Vec::from_iter(str::from_utf8(entry).ok()?.split(' '))[..] {
-            [step @ ("checks" | "loads"), node, attempt] => Some(Stage::Running {
+        view.shared.entries.get(&Name::Restore).map(|entry| Stage::parse(entry).unwrap_or(Stage::Over))
+    }
+
+    fn parse(entry: &[u8]) -> Option<Stage> {
+        let text = str::from_utf8(entry).ok()?;
+        let (first, rest) = text.split_once('\n').unwrap_or((text, ""));
+        Some(match Vec::from_iter(first.split(' '))[..] {
+            [step @ ("lists" | "relists")] => {
+                Stage::Listing { listings: Listings::parse(rest)?, has_written: step == "relists" }
+            }
+            [step @ ("checks" | "loads"), node, attempt] => Stage::Running {
                 node: NodeId(node.parse().ok()?),
                 attempt: attempt.parse().ok()?,
                 has_written: step == "loads",
-            }),
-            ["restored", generation] => Some(Stage::Restored { generation: generation.parse().ok()? }),
-            _ => None,
-        };
-        view.shared.entries.get(&Name::Restore).map(|entry| parse(entry).unwrap_or(Stage::Over))
+            },
+            ["restored", generation] => Stage::Restored { generation: generation.parse().ok()? },
+            _ => return None,
+        })
     }
 
     pub(crate) fn encode(self) -> Bytes {
         match self {
+            Stage::Listing { listings, has_written } => {
+                format!("{}\n{listings}", if has_written { "relists" } else { "lists" }).into()
+            }
             Stage::Running { node, attempt, has_written } => {
                 format!("{} {} {attempt}", if has_written { "loads" } else { "checks" }, node.0).into()
             }
@@ -63,7 +77,7 @@ impl RestoreGate {
     pub(crate) fn holds(&self, view: &RoutingView) -> bool {
         match Stage::of(view) {
             None => self.is_wanted && !(1..RESTORE_VERSION).contains(&view.cluster_version),
-            Some(stage) => matches!(stage, Stage::Running { .. }),
+            Some(stage) => matches!(stage, Stage::Listing { .. } | Stage::Running { .. }),
         }
     }
 
@@ -103,6 +117,9 @@ mod tests {
             assert_eq!(Stage::of(&view).map(Stage::encode), entry.map(Bytes::from));
             [false, true].map(|is_wanted| RestoreGate::new(is_wanted).holds(&view))
         };
+        for listing in ["lists\n", "relists\n1\n2 -\n3 a.rdb b.rdb\n"] {
+            assert_eq!(holds(Some(listing), 17), [true; 2]);
+        }
         assert_eq!([0, 15, 16].map(|version| holds(None, version)), [[false, true], [false, false], [false, true]]);
         assert_eq!(
             ["checks 3 7", "loads 3 8", "restored 2", "over"].map(|entry| holds(Some(entry), 16)),

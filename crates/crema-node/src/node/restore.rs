@@ -1,12 +1,16 @@
 //! Restores the newest backup into a new or emptied cluster. See `docs/design/backup.md`.
 //!
 //! ```text
-//!   no stage --the cluster has keys, or there is no backup-----------------------> Over
-//!            \--one node wins--> Running --that node: check, load keys and users--/
+//!   no stage --the cluster has keys-----------------------------------------------------------------> Over
+//!            \--> Listing --no voter has a backup---------------------------------------------------/
+//!                    ^    \--a voter with the newest one wins--> Running --check, load users and keys--> Restored
+//!                    \-------------------------a failure--------/
 //! ```
 
-use crate::backup::names::{Backup, History};
+use crate::backup::listings::{Listings, Turn};
+use crate::backup::names::{Backup, History, Names};
 use crate::backup::restore_gate::Stage;
+use crate::backup::store::Store;
 use crate::clock;
 use crate::import::client::Client;
 use crate::import::cluster::Cluster;
@@ -34,21 +38,34 @@ const UNMARK: &str = "To restore them, delete the file that ends with -is-a-copy
 
 pub(super) async fn restore_when_empty(node: ProgramListener, mut view_changed: watch::Receiver<()>) {
     let (gate, mut pause) = (&node.front.backups.restore, *PAUSE.start());
+    let (names, is_wanted) = (Names::new(&node.front.cluster), node.front.backups.source.is_some());
     loop {
         let view = Arc::clone(&node.client.view());
         let may_return = |other| view.nodes.get(&other).is_some_and(|route| route.approved || route.live);
         let is_voter = view.nodes.get(&view.this).is_some_and(|route| route.approved);
-        match Stage::of(&view) {
-            _ if !gate.holds(&view) || view.not_ready.is_some() || view.is_behind => {}
-            Some(Stage::Running { node, .. }) if node != view.this && may_return(node) => {
-                gate.report(format!("node {node} restores a backup"));
+        let stage = Stage::of(&view);
+        let turn = match &stage {
+            // The node may have restarted with another setting since its answer.
+            Some(Stage::Listing { listings, .. })
+                if !is_voter || listings.0.get(&view.this).map(Option::is_some) == Some(is_wanted) =>
+            {
+                Some(listings.turn(&names, &view, now_ms()))
             }
+            Some(Stage::Running { node, .. }) if *node != view.this && may_return(*node) => Some(Turn::Restores(*node)),
+            _ => None,
+        };
+        let runs_here = matches!(stage, Some(Stage::Running { node, .. }) if node == view.this);
+        match turn {
+            _ if !gate.holds(&view) || view.not_ready.is_some() || view.is_behind => {}
+            Some(Turn::Lists(other)) => gate.report(format!(
+                "the restore waits until node {other} has listed its backups. If it will not return, remove it from the voters"
+            )),
+            Some(Turn::Restores(other)) => gate.report(format!("node {other} restores a backup")),
             // Others would take over as soon as this node pauses.
-            Some(Stage::Running { node, .. }) if node != view.this && !is_voter => {}
-            None if !is_voter => {}
+            _ if !is_voter && !runs_here => {}
             _ => {
                 let entry = view.shared.entries.get(&Name::Restore).cloned();
-                let mut attempt = Attempt { node: node.clone(), view, entry };
+                let mut attempt = Attempt { node: node.clone(), names: names.clone(), view, entry };
                 let result = tokio::task::spawn_blocking(move || attempt.run()).await;
                 if let Err(why) = result.unwrap_or_else(|error| Err(failed(error.to_string()))) {
                     let advice = "It tries again. To serve without the backup, start the nodes without restore_backup";
@@ -70,39 +87,65 @@ pub(super) async fn restore_when_empty(node: ProgramListener, mut view_changed: 
 /// It blocks its thread.
 struct Attempt {
     node: ProgramListener,
+    names: Names,
     view: Arc<RoutingView>,
     /// What the table must still have.
     entry: Option<Bytes>,
 }
 
 impl Attempt {
+    /// Lists the backups of this node, and takes the next step if that is its turn.
     fn run(&mut self) -> Done {
-        let (front, this, mut cluster) = (self.node.front.clone(), self.view.this, self.cluster());
-        let has_written = matches!(Stage::of(&self.view), Some(Stage::Running { has_written: true, .. }));
-        let Some(directory) = &front.backups.source else {
-            return self
-                .end(format!("Node {this} has given up its restore. The cluster may have a part of the backup."));
+        let (backups, this, stage) = (self.node.front.backups.clone(), self.view.this, Stage::of(&self.view));
+        let is_listing = matches!(stage, Some(Stage::Listing { .. }));
+        let (mut listings, has_written) = match stage {
+            Some(Stage::Listing { listings, has_written }) => (listings, has_written),
+            Some(Stage::Running { has_written, .. }) => (Listings::default(), has_written),
+            _ => (Listings::default(), false),
         };
-        if !has_written && cluster.count_keys()? > 0 {
+        let Some(source) = &backups.source else {
+            listings.0.insert(this, None);
+            if is_listing && !matches!(listings.turn(&self.names, &self.view, now_ms()), Turn::Own { .. }) {
+                self.advance(Stage::Listing { listings, has_written });
+                return Ok(());
+            }
+            let rest = if has_written { " The cluster may have a part of the backup." } else { "" };
+            return self.end(format!("Node {this} has given up the restore.{rest}"));
+        };
+        if !has_written && self.cluster().count_keys()? > 0 {
             return self.end(HAS_KEYS.to_owned());
         }
-        let place = directory.path.display();
-        let unreadable = |error: io::Error| failed(format!("cannot read {place}: {error}"));
-        let store = directory.open().map_err(unreadable)?;
-        let catalog = directory.catalog(&*store).map_err(unreadable)?;
-        let chosen = catalog.to_restore(History::of(&self.view), now_ms());
-        let ignored = catalog.ignored(chosen).map(|other| &other.name);
-        let Backup { name, began_ms, .. } = match (chosen, ignored) {
-            (Some(backup), _) => backup,
-            (None, Some(other)) => {
-                return Err(failed(format!("{place} has only backups of a copy, such as {other}. {UNMARK}")));
-            }
-            (None, None) if has_written => return Err(failed(format!("{place} has no backup any more"))),
-            (None, None) if front.backups.directory.as_ref().is_none_or(|own| own.path != directory.path) => {
-                return Err(failed(format!("{place} has no backup of this cluster: check restore_from and cluster")));
-            }
-            (None, None) => return self.end(format!("The cluster starts empty, because {place} has no backup of it.")),
+        let place = source.path.display();
+        let unreadable = |error: io::Error| match error.kind() {
+            io::ErrorKind::NotFound => failed(format!("{place} does not exist: mount or create it")),
+            _ => failed(format!("cannot read {place}: {error}")),
         };
+        let store = source.open().map_err(unreadable)?;
+        let catalog = source.catalog(&*store).map_err(unreadable)?;
+        listings.0.insert(this, Some(catalog.summary(&self.names, History::of(&self.view), now_ms())));
+        let why = match listings.turn(&self.names, &self.view, now_ms()) {
+            Turn::Lists(_) | Turn::Restores(_) => {
+                self.advance(Stage::Listing { listings, has_written });
+                return Ok(());
+            }
+            Turn::Own { chosen: Some(backup), ignored } => return self.restore(&*store, &backup, ignored, has_written),
+            Turn::Own { ignored: Some(other), .. } => format!("all backups are of a copy, such as {other}. {UNMARK}"),
+            _ if has_written => format!("{place} has no backup any more"),
+            _ if backups.directory.as_ref().is_none_or(|own| own.path != source.path) => {
+                format!("{place} has no backup of this cluster: check restore_from and cluster")
+            }
+            _ => return self.end(format!("The cluster starts empty, because {place} has no backup of it.")),
+        };
+        // The repair can be at any node, so all must look again.
+        if is_listing {
+            self.advance(Stage::Listing { listings: Listings::default(), has_written });
+        }
+        Err(failed(why))
+    }
+
+    fn restore(&mut self, store: &dyn Store, backup: &Backup, ignored: Option<String>, has_written: bool) -> Done {
+        let (front, this, mut cluster) = (self.node.front.clone(), self.view.this, self.cluster());
+        let Backup { name, began_ms, .. } = backup;
         // An outdated view, or a late end of an earlier attempt, must not let it write beside clients.
         let attempt = self.view.shared.revision;
         if !self.advance(Stage::Running { node: this, attempt, has_written }) {
@@ -168,8 +211,9 @@ impl Attempt {
 
     /// `false` if another node was faster, or if the outcome is unknown.
     fn advance(&mut self, next: Stage) -> bool {
+        let next = next.encode();
         let [edits, read] =
-            [Some(next.encode()), self.entry.replace(next.encode())].map(|entry| Edits(vec![(Name::Restore, entry)]));
+            [Some(next.clone()), self.entry.replace(next)].map(|entry| Edits(vec![(Name::Restore, entry)]));
         let request = Request::change(Change { edits, read, count: None }.request());
         let ProgramListener { client, front, runtime } = &self.node;
         let result =
