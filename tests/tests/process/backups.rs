@@ -216,6 +216,23 @@ fn periodic_backups_keep_their_number_and_a_failure_is_a_problem() {
 }
 
 #[test]
+fn no_backup_succeeds_until_an_interrupted_import_is_repeated_or_finished() {
+    let _turn = turn().unwrap();
+    let cluster = Cluster::ready_keeping(Keeps::Memory, 1, 2, &["--backup-dir=backups"]).unwrap();
+    let (mut c, file) = (client(&cluster, 1), cluster.scratch().path().join("dump.rdb").display().to_string());
+    run_all(&mut c, "RPUSH list a");
+    ends(spawn(&cluster, "backup", &[&file]), 0, "Wrote ");
+    for (repair, says) in [(&file[..], "Imported 1 key"), ("--finish", "what had arrived")] {
+        run_all(&mut c, "ACL SETUSER default -restore");
+        import(&cluster, &[&file, "--flush"], 1, "Backups fail until");
+        dialogue(&mut c, "ACL SETUSER default +restore -> OK\nSAVE -> ERR an import is unfinished");
+        ends(spawn(&cluster, "backup", &[&file]), 1, "an import is unfinished");
+        import(&cluster, &[repair], 0, says);
+        dialogue(&mut c, "EXISTS crema:import -> 0\nSAVE -> OK");
+    }
+}
+
+#[test]
 fn a_backup_goes_on_at_another_node_if_its_node_fails() {
     let _turn = turn().unwrap();
     let mut cluster = Cluster::ready_keeping(Keeps::Memory, 3, 2, &[]).unwrap();

@@ -203,6 +203,26 @@ fn a_damaged_backup_keeps_clients_waiting_after_a_recovery_until_it_is_gone() {
 }
 
 #[test]
+fn a_backup_of_an_earlier_release_is_restored_unless_it_was_made_during_an_import() {
+    let _turn = turn().unwrap();
+    let scratch = Scratch::new().unwrap();
+    let flags = [&format!("--backup-dir={}", scratch.path().display())[..], "--restore-backup"];
+    let mut cluster = Cluster::ready_keeping(Keeps::Memory, 1, 1, &flags).unwrap();
+    // One string, and no checksum.
+    let write = |name: &str, key: &str| {
+        let bytes = [&b"REDIS0010\0"[..], &[key.len() as u8], key.as_bytes(), b"\x01v\xff", &[0; 8]].concat();
+        std::fs::write(scratch.path().join(name), bytes).unwrap();
+    };
+    write("crema-1-20000101-000000-kept.rdb", "k");
+    write("crema-1-20000101-010000.rdb", "crema:import");
+    lose_all_data(&mut cluster);
+    wait_until("the reason", || shows(&cluster, 1, "/readyz", "it was made during an import"));
+    std::fs::remove_file(scratch.path().join("crema-1-20000101-010000.rdb")).unwrap();
+    cluster.wait_ready(REPLY).unwrap();
+    dialogue(&mut client(&cluster, 1), "GET k -> v\nDBSIZE -> 1");
+}
+
+#[test]
 fn a_backup_that_does_not_fit_is_not_restored_in_part() {
     let _turn = turn().unwrap();
     let scratch = Scratch::new().unwrap();

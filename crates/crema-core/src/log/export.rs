@@ -24,6 +24,9 @@ use crate::time::{LogTime, has_expired};
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 
+/// The key in database 0 that exists while an import is unfinished.
+pub const IMPORT_MARKER: &[u8] = b"crema:import";
+
 /// One backup on its way into a file.
 #[derive(Debug)]
 pub struct Export {
@@ -50,6 +53,7 @@ struct Output {
     flavour: Flavour,
     keys: u64,
     has_malformed_value: bool,
+    has_import_marker: bool,
 }
 
 fn time_of(head: &Head) -> EntryTime {
@@ -66,6 +70,7 @@ impl Output {
             Ok(Some(body)) => {
                 self.file.key(key.db, key.bytes, expire_at.map(|at| at.saturating_add_signed(time.wall_offset)), &body);
                 self.keys += 1;
+                self.has_import_marker |= key.db == 0 && key.bytes == IMPORT_MARKER;
             }
             Ok(None) => {}
             Err(_) => self.has_malformed_value = true,
@@ -76,7 +81,13 @@ impl Output {
 impl Export {
     /// A file that has only its header.
     pub fn new(flavour: Flavour) -> Export {
-        let output = Output { file: FileWriter::new(flavour), flavour, keys: 0, has_malformed_value: false };
+        let output = Output {
+            file: FileWriter::new(flavour),
+            flavour,
+            keys: 0,
+            has_malformed_value: false,
+            has_import_marker: false,
+        };
         Export { output, shards: BTreeMap::new(), finished: Vec::new(), highest_token: 0, scripts: BTreeSet::new() }
     }
 
@@ -88,6 +99,11 @@ impl Export {
     /// Those that the file has so far.
     pub fn keys(&self) -> u64 {
         self.output.keys
+    }
+
+    /// Whether [`IMPORT_MARKER`] is among them.
+    pub fn has_import_marker(&self) -> bool {
+        self.output.has_import_marker
     }
 
     /// Takes the next chunk of a shard.

@@ -40,6 +40,8 @@ const MAX_SILENCE: Duration = Duration::from_secs(300);
 const REST_FACTOR: u32 = 2;
 const MAX_REST: Duration = Duration::from_millis(50);
 pub(crate) const STOPPING: &str = "the node is stopping";
+const IMPORT_IS_UNFINISHED: &str = "an import is unfinished, so keys may be missing: wait for its end, repeat it, or \
+    keep what has arrived with `crema import --finish`";
 
 /// Where a backup goes. An error says what is wrong.
 pub(crate) trait Sink: Send + 'static {
@@ -234,6 +236,9 @@ impl Backups {
                     running.ask(BackupRequest::Next)?;
                     let began = clock::mono();
                     export.take_chunk(shard, &data).map_err(|error| format!("{error}: report a bug"))?;
+                    if export.has_import_marker() {
+                        return Err(IMPORT_IS_UNFINISHED.to_owned());
+                    }
                     if !is_urgent {
                         std::thread::sleep((clock::mono().since(began) * REST_FACTOR).min(MAX_REST));
                     }

@@ -32,6 +32,10 @@ pub(super) async fn write(connections: &Connections, path: &Path) -> Result<u64>
                 Err(error) if error.to_string().starts_with("NOPERM") => {
                     return Err(CacheError::Invalid(error.to_string()));
                 }
+                Err(error) if error.kind() == ErrorKind::UnexpectedEof => open()
+                    .ok()
+                    .and_then(|mut node| download::last_error(&mut node))
+                    .unwrap_or_else(|| error.to_string()),
                 Err(error) => error.to_string(),
             };
         }

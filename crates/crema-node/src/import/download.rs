@@ -1,6 +1,6 @@
 //! Receives an RDB file as a replica of Redis does, and stores it.
 
-use super::client::{Client, Value};
+use super::client::{Client, Value, field};
 use super::input::{invalid, length, shown};
 use super::rdb::MARK_BYTES;
 use crate::disk::sync_dir_if_supported;
@@ -18,6 +18,12 @@ const BUFFER_BYTES: usize = 256 * 1024;
 pub(crate) const ATTEMPTS: u32 = 3;
 /// Ends each reason of a node that need not repeat.
 pub(crate) const AGAIN: &str = ": try again";
+
+/// Why the last backup of this node has failed. In the middle of a file, a node can only close the connection.
+pub(crate) fn last_error(node: &mut Client) -> Option<String> {
+    let info = node.call(&[b"INFO", b"persistence"]).and_then(Value::text).ok()?;
+    field(&info, "crema_last_backup_error").filter(|why| !why.is_empty()).map(plain)
+}
 
 /// Asks a node of Crema for a backup.
 pub(crate) fn receive(client: &mut Client, for_valkey: bool, to: &mut impl Write) -> io::Result<()> {

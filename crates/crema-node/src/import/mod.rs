@@ -9,6 +9,7 @@ pub(crate) mod input;
 pub(crate) mod keys;
 mod large;
 pub(crate) mod libraries;
+pub(crate) mod marker;
 pub(crate) mod memory;
 mod outcome;
 pub(crate) mod rdb;

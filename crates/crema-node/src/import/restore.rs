@@ -5,7 +5,7 @@ use super::input::{Input, shown};
 use super::keys::{self, Action, Rules, memory_of};
 use super::memory::{Memory, key_bytes};
 use super::rdb::{Reader, Record, skip_padding};
-use super::{Done, failed, libraries, now_ms};
+use super::{Done, failed, libraries, marker, now_ms};
 use std::io::{self, BufReader, ErrorKind, Read};
 
 const BUFFER_BYTES: usize = 256 * 1024;
@@ -21,6 +21,8 @@ pub(crate) struct Restore<'a> {
 pub(crate) struct Content {
     /// The memory of one copy of the keys.
     pub(crate) bytes: u64,
+    /// The file was made during an import, which 0.2.0 allows.
+    pub(crate) is_partial: bool,
     pub(crate) users: Vec<Vec<u8>>,
     pub(crate) removed_users: Vec<Vec<u8>>,
 }
@@ -32,7 +34,10 @@ impl Restore<'_> {
         let mut content = Content::default();
         self.read(|record| {
             match record {
-                Record::Key(key) => content.bytes += memory_of(&key).map_err(|why| unfit(why, &key.name))?,
+                Record::Key(key) => {
+                    content.bytes += memory_of(&key).map_err(|why| unfit(why, &key.name))?;
+                    content.is_partial |= marker::is_marker(&key);
+                }
                 Record::User(user) => content.users.push(user),
                 Record::RemovedUser(name) => content.removed_users.push(name),
                 Record::Unfit(why, name) => return Err(unfit(why, &name)),
@@ -49,6 +54,7 @@ impl Restore<'_> {
         let (first_slots, whole_bytes) = (&first_slots[..], self.memory.whole_bytes);
         let rules = Rules { action: Action::Replace, first_slots, whole_bytes, keeps_expired: false };
         let mut for_code = cluster.further(0);
+        marker::begin_loading(&mut for_code)?;
         let tally = keys::process(cluster, rules, |take| {
             self.read(|record| match record {
                 Record::Key(key) if key.expire_at.is_none_or(|at| at >= now_ms()) => take(key),
@@ -59,7 +65,7 @@ impl Restore<'_> {
                 Record::User(_) | Record::RemovedUser(_) => Ok(()),
             })
         })?;
-        Ok(tally.written)
+        marker::end_loading(&mut for_code).map(|()| tally.written)
     }
 
     fn read(&self, mut take: impl FnMut(Record) -> Done) -> Done {

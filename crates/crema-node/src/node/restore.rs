@@ -34,6 +34,7 @@ use tokio::sync::watch;
 const PAUSE: RangeInclusive<Duration> = Duration::from_millis(200)..=Duration::from_secs(60);
 
 const HAS_KEYS: &str = "The cluster has keys, so it restores no backup.";
+const HAS_A_PART: &str = " The cluster may have a part of the backup, so new ones fail until `crema import --finish`.";
 const UNMARK: &str = "To restore them, delete the file that ends with -is-a-copy.txt";
 
 pub(super) async fn restore_when_empty(node: ProgramListener, mut view_changed: watch::Receiver<()>) {
@@ -109,7 +110,7 @@ impl Attempt {
                 self.advance(Stage::Listing { listings, has_written });
                 return Ok(());
             }
-            let rest = if has_written { " The cluster may have a part of the backup." } else { "" };
+            let rest = if has_written { HAS_A_PART } else { "" };
             return self.end(format!("Node {this} has given up the restore.{rest}"));
         };
         if !has_written && self.cluster().count_keys()? > 0 {
@@ -156,6 +157,9 @@ impl Attempt {
         let restore = Restore { open: &|| store.read(name), memory: Memory::ask(&mut cluster)? };
         let content = restore
             .check()
+            .and_then(
+                |content| if content.is_partial { Err(failed("it was made during an import")) } else { Ok(content) },
+            )
             .map_err(|why| failed(format!("{name}: {why}. Without this file, it takes the one before")))?;
         self.check_room(content.bytes, &restore.memory)?;
         // Nodes without the setting have served until they saw the stage.

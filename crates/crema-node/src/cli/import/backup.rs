@@ -5,7 +5,7 @@ use super::{Done, counted, failed};
 use crate::backup::STOPPING;
 use crate::backup::bucket::Bucket;
 use crate::backup::store::{Store, in_bucket};
-use crate::cli::text::{plain, say};
+use crate::cli::text::say;
 use crate::cli::{CliError, HttpArgs, ask, config};
 use crate::http::bodies::MemberBody;
 use crate::http::client::AdminEndpoint;
@@ -159,8 +159,7 @@ fn receive(args: &BackupArgs, endpoint: &AdminEndpoint, to: impl Write) -> Resul
         Ok(()) => "it was damaged on its way".to_owned(),
         Err(error) if to.has_failed => format!("cannot write {}: {error}", args.file.display()),
         Err(error) if matches!(error.kind(), UnexpectedEof | ConnectionReset | BrokenPipe | TimedOut | WouldBlock) => {
-            let reason = status(&mut beside).and_then(|info| field(&info, "crema_last_backup_error").map(plain));
-            match reason.filter(|why| !why.is_empty()) {
+            match download::last_error(&mut beside) {
                 Some(why) if !why.ends_with(AGAIN) && why != STOPPING => why,
                 why => return Err(Unfinished::Interrupted(why.unwrap_or(NO_ANSWER.to_owned()))),
             }

@@ -35,7 +35,7 @@ use crate::import::client::Value;
 use crate::import::cluster::Cluster;
 use crate::import::keys::{self, Action, Rules, Tally, memory_of};
 use crate::import::rdb::{Key, Record};
-use crate::import::{Done, failed, input, libraries, now_ms};
+use crate::import::{Done, failed, input, libraries, marker, now_ms};
 use crate::users::user::words;
 use check::{Capacity, Survey};
 use crema_core::operation::backup::MAX_RAISED_TOKEN;
@@ -54,6 +54,8 @@ You can repeat an interrupted import. docs/moving.md has the steps of a move fro
 
 const UNFINISHED: &str =
     "The import is unfinished: repeat it with --flush, or keep what has arrived with `crema import --finish`";
+const NO_BACKUPS: &str =
+    "Backups fail until you repeat the import, or keep what has arrived with `crema import --finish`";
 const OF_SCAN: &str =
     "Each key is read at another moment, and later writes are missed. Stop the writers for an exact copy.";
 
@@ -89,7 +91,7 @@ pub struct ImportArgs {
     /// Read the server with SCAN and DUMP, so that it does not fork. The keys are then not of one moment.
     #[arg(long)]
     pub scan: bool,
-    /// Keep what an interrupted --follow or append-only file has brought, and let its keys expire.
+    /// Keep what an interrupted import has brought. Its keys expire, and backups work again.
     #[arg(long, conflicts_with_all = ["sources", "check", "verify", "replace", "flush", "partial", "users", "follow", "scan"])]
     pub finish: bool,
     /// File with the password of the server. Its address then has only the user, if any: redis://USER@HOST.
@@ -115,6 +117,8 @@ struct Import<'a> {
     capacity: Capacity,
     /// The cluster has the marker of this import, and its keys do not expire.
     is_replaying: bool,
+    /// The cluster has the marker of this import, which has only keys.
+    is_loading: bool,
     /// Those that it has found so far.
     users: Vec<Vec<u8>>,
 }
@@ -140,12 +144,12 @@ pub(super) fn import(args: &ImportArgs) -> Done {
     if args.finish {
         return finish_interrupted(&mut cluster);
     }
-    if !args.check && !args.flush && replay::has_marker(&mut cluster)? {
+    if !args.check && !args.flush && marker::is_replaying(&mut cluster)? {
         return Err(failed(format!("another import runs, or was interrupted. {UNFINISHED}")));
     }
     let primaries = server.map(|server| Primaries::find(&server, args)).transpose()?;
     let users = primaries.as_ref().map_or(Ok(Vec::new()), |found| users::of_server(&found.servers[0], args.users))?;
-    let mut import = Import { args, cluster, capacity, is_replaying: false, users };
+    let mut import = Import { args, cluster, capacity, is_replaying: false, is_loading: false, users };
     let result = match primaries {
         None if is_format_2 => format_2::convert(&args.sources, args.partial).and_then(|part| import.run(&[part])),
         None => import.run(&parts),
@@ -157,6 +161,7 @@ pub(super) fn import(args: &ImportArgs) -> Done {
     };
     result.map_err(|error| match error {
         CliError::Failed(why) if import.is_replaying => failed(format!("{why}. {UNFINISHED}")),
+        CliError::Failed(why) if import.is_loading => failed(format!("{why}. {NO_BACKUPS}")),
         other => other,
     })
 }
@@ -202,11 +207,6 @@ impl Import<'_> {
             self.load(parts, if self.args.replace { Action::Replace } else { Action::Add })?;
             if self.args.verify {
                 self.verify(parts)?;
-            }
-            if replay::has_marker(&mut self.cluster)? {
-                say(
-                    "The source was saved during an import, so it may lack keys. `crema import --finish` deletes its marker.",
-                );
             }
             return self.set_users();
         }
@@ -294,8 +294,16 @@ impl Import<'_> {
     /// Everything except commands.
     fn load(&mut self, parts: &[Part], action: Action) -> Done {
         let (mut for_code, replaces) = (self.cluster.further(0), action == Action::Replace);
-        let mut users = Vec::new();
+        let (mut users, mut is_partial) = (Vec::new(), false);
+        self.is_loading = !self.is_replaying && marker::begin_loading(&mut self.cluster)?;
+        if !self.is_replaying && !self.is_loading {
+            say("The cluster refuses the key crema:import. A backup during this import will lack keys.");
+        }
         let tally = self.process(parts, "importing", action, |record, take| match record {
+            Record::Key(key) if marker::is_marker(&key) => {
+                is_partial = true;
+                Ok(())
+            }
             Record::Key(key) if !self.is_replaying && key.expire_at.is_some_and(|at| at < now_ms()) => Ok(()),
             Record::Key(key) => take(key),
             Record::Library(source) => libraries::load(&mut for_code, &source, replaces),
@@ -314,6 +322,14 @@ impl Import<'_> {
             }
             Record::Unfit(..) | Record::OfModule(_) | Record::RemovedUser(_) => Ok(()),
         })?;
+        if is_partial {
+            say(
+                "The source was saved during an import, so it may lack keys. Backups fail until `crema import --finish`.",
+            );
+        } else if self.is_loading {
+            marker::end_loading(&mut self.cluster)?;
+        }
+        self.is_loading = false;
         self.users.extend(users);
         let there = (tally.equal > 0).then(|| format!(" {} already there.", counted(tally.equal, "was", "were")));
         say(format!("Imported {}.{}", counted(tally.written, "key", "keys"), there.unwrap_or_default()));
@@ -340,7 +356,7 @@ impl Import<'_> {
 
     fn verify(&mut self, parts: &[Part]) -> Done {
         let tally = self.process(parts, "verifying", Action::Compare, |record, take| match record {
-            Record::Key(key) if key.expire_at.is_none_or(|at| at >= now_ms()) => take(key),
+            Record::Key(key) if !marker::is_marker(&key) && key.expire_at.is_none_or(|at| at >= now_ms()) => take(key),
             _ => Ok(()),
         })?;
         differences(&tally, "A client may have changed them, or the cluster has evicted them")?;

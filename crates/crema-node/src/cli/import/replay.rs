@@ -13,10 +13,9 @@ use crate::cli::text::say;
 use crate::import::client::{Pipeline, Value, reply};
 use crate::import::cluster::{Cluster, unless_temporary};
 use crate::import::input::{Input, shown};
+use crate::import::marker::{self, LOADING, MARKER};
 use std::io;
 
-/// In database 0. It exists until the import is finished.
-const MARKER: &[u8] = b"crema:import";
 /// Of the marker's value. That of `1df3f03` has none.
 const PREFIX: &str = "paused ";
 /// A batch ends after so many bytes.
@@ -154,7 +153,7 @@ impl Replay {
             say("Some replies were lost on the way. Their commands ran once, but an error of one would not be known.");
         }
         self.pause.take().map_or(Ok(()), Pause::end)?;
-        delete_marker(&mut self.cluster)
+        marker::delete(&mut self.cluster)
     }
 }
 
@@ -174,16 +173,8 @@ fn first_error(replies: &[Value]) -> Option<String> {
 /// For an import that was interrupted. Returns whether there was one.
 pub(super) fn finish(cluster: &mut Cluster) -> Done<bool> {
     let marker = cluster.call(0, &[b"GET", MARKER], Ok)?;
-    if matches!(&marker, Value::Text(text) if !text.starts_with(PREFIX.as_bytes())) {
+    if matches!(&marker, Value::Text(text) if !text.starts_with(PREFIX.as_bytes()) && text != LOADING) {
         return Err(failed("the commit 1df3f03 has begun this import: use its program, or repeat it with --flush"));
     }
-    pause::resume(cluster).and_then(|()| delete_marker(cluster)).map(|()| marker != Value::Nil)
-}
-
-fn delete_marker(cluster: &mut Cluster) -> Done {
-    cluster.call(0, &[b"DEL", MARKER], |_| Ok(()))
-}
-
-pub(super) fn has_marker(cluster: &mut Cluster) -> Done<bool> {
-    cluster.call(0, &[b"EXISTS", MARKER], |reply| Ok(reply == Value::Int(1)))
+    pause::resume(cluster).and_then(|()| marker::delete(cluster)).map(|()| marker != Value::Nil)
 }

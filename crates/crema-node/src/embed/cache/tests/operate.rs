@@ -42,6 +42,25 @@ async fn a_backup_of_each_handle_is_restored_by_the_other_one_and_a_damaged_one_
 }
 
 #[tokio::test]
+async fn no_backup_succeeds_while_a_restore_is_unfinished() {
+    let (dir, node) = (tempfile::tempdir().unwrap(), ready(alone()).await);
+    let path = dir.path().join("all.rdb");
+    node.list::<u32>("jobs").push_back(&7).await.unwrap();
+    node.backup(&path).await.unwrap();
+    node.set_user("marks", ["on", ">p", "~crema:*", "+@all"]).await.unwrap();
+    node.set_user("loads", ["on", ">p", "~jobs", "+@all"]).await.unwrap();
+    let interrupted = remote(&node, "marks:p@").await.unwrap().restore(&path).await;
+    assert!(matches!(interrupted, Err(CacheError::Partial { .. })), "{interrupted:?}");
+    let refused = node.backup(&path).await;
+    let is_explained =
+        matches!(&refused, Err(CacheError::NotApplied { reason }) if reason.contains("import is unfinished"));
+    assert!(is_explained, "{refused:?}");
+    assert_eq!(node.restore(&path).await, Ok(1));
+    node.backup(&path).await.unwrap();
+    assert_eq!(remote(&node, "loads:p@").await.unwrap().restore(&path).await, Ok(1));
+}
+
+#[tokio::test]
 async fn remote_handles_have_the_rights_of_their_user_and_the_node_has_all() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("users.acl");
