@@ -82,6 +82,7 @@ pub mod resp;
 /// Only for the tests of this repository.
 #[doc(hidden)]
 pub mod script;
+mod setting_names;
 mod settings;
 #[cfg(all(test, feature = "cli"))]
 mod surface;

@@ -1,6 +1,6 @@
 //! Backups in a bucket, and clusters that restore one by themselves.
 
-use super::import::{ends, run_all, wait_until};
+use super::import::{ends, import, run_all, wait_until};
 use super::{REPLY, client, dialogue, noise, until_reply_has};
 use crema_tests::process::bucket::{Bucket, NO_SEAWEEDFS, SECRET};
 use crema_tests::process::ports::Use;
@@ -220,6 +220,24 @@ fn a_backup_of_an_earlier_release_is_restored_unless_it_was_made_during_an_impor
     std::fs::remove_file(scratch.path().join("crema-1-20000101-010000.rdb")).unwrap();
     cluster.wait_ready(REPLY).unwrap();
     dialogue(&mut client(&cluster, 1), "GET k -> v\nDBSIZE -> 1");
+}
+
+#[test]
+fn settings_return_with_an_automatic_restore_and_an_import_names_them() {
+    let _turn = turn().unwrap();
+    let scratch = Scratch::new().unwrap();
+    let flags = [&format!("--backup-dir={}", scratch.path().display())[..], "--restore-backup", "--max-memory=200mb"];
+    let mut cluster = Cluster::ready_keeping(Keeps::Memory, 1, 1, &flags).unwrap();
+    let settings = "CONFIG SET maxmemory-policy allkeys-lru lua-time-limit 7000 maxmemory 900gb";
+    run_all(&mut client(&cluster, 1), &format!("SET k v\n{settings}\nSAVE"));
+    lose_all_data(&mut cluster);
+    wait_until("the report", || shows(&cluster, 1, "/v1/overview", "has left out maxmemory"));
+    let expected = "CONFIG GET maxmemory-policy -> [maxmemory-policy allkeys-lru]
+        CONFIG GET lua-time-limit -> [lua-time-limit 7000]
+        CONFIG GET maxmemory -> [maxmemory 209715200]";
+    dialogue(&mut client(&cluster, 1), expected);
+    let file = scratch.path().join("crema-1-latest").display().to_string();
+    import(&cluster, &[&file, "--check"], 0, "maxmemory-policy allkeys-lru");
 }
 
 #[test]

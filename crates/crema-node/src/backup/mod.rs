@@ -17,10 +17,11 @@ pub(crate) mod store;
 use crate::clock;
 use crate::driver::client::Client;
 use crate::driver::{Input, Inputs};
+use crate::setting_names;
 use crate::users::{Accounts, Users};
 use catalog::{Origin, Role};
 use crema_core::log::export::Export;
-use crema_core::operation::rdb::file::{FileWriter, Flavour, REMOVED_USER_FIELD, USER_FIELD};
+use crema_core::operation::rdb::file::{FileWriter, Flavour, REMOVED_USER_FIELD, SETTING_FIELD, USER_FIELD};
 use crema_shard::message::shared::Name;
 use crema_shard::{BackupEvent, BackupRequest, RoutingView};
 use crossbeam::channel::{Receiver, unbounded};
@@ -263,6 +264,9 @@ impl Backups {
 
 /// Only what commands have changed. The rest is in the files of the nodes, which a restore would override for good.
 fn write_table(accounts: &Accounts, file: &mut FileWriter) {
+    for (name, value) in setting_names::stored(accounts.table()) {
+        file.field(SETTING_FIELD, format!("{name} {value}").as_bytes());
+    }
     for name in accounts.table().entries.keys() {
         let Name::User(name) = name else { continue };
         match accounts.get(name) {

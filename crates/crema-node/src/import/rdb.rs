@@ -9,7 +9,8 @@ use super::unfit::Unfit;
 use crema_core::limits::{DATABASES, MAX_KEY_BYTES};
 use crema_core::operation::collections::templates::{PACKED_NAMES, SINGLE_NAMES, count_names, id_in_values};
 use crema_core::operation::rdb::file::{
-    AUXILIARY, END, EXPIRY_MS, Flavour, REMOVED_USER_FIELD, SCRIPT_FIELD, SELECT, TOKEN_FIELD, USER_FIELD,
+    AUXILIARY, END, EXPIRY_MS, Flavour, REMOVED_USER_FIELD, SCRIPT_FIELD, SELECT, SETTING_FIELD, TOKEN_FIELD,
+    USER_FIELD,
 };
 use crema_core::operation::rdb::types::*;
 use crema_core::operation::rdb::{put_length, take_string};
@@ -70,6 +71,8 @@ pub(crate) enum Record {
     User(Vec<u8>),
     /// The name of a user that its cluster had removed.
     RemovedUser(Vec<u8>),
+    /// The name and the value of a setting of its cluster.
+    Setting(Vec<u8>),
     /// A key that Crema cannot hold: why, and its name.
     Unfit(Unfit, Vec<u8>),
     /// The name of a module that has stored something beside the keys.
@@ -182,6 +185,7 @@ impl<'a, R: BufRead> Reader<'a, R> {
                         }
                         USER_FIELD => return Ok(Some(Record::User(value))),
                         REMOVED_USER_FIELD => return Ok(Some(Record::RemovedUser(value))),
+                        SETTING_FIELD => return Ok(Some(Record::Setting(value))),
                         _ => {}
                     }
                 }

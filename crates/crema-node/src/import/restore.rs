@@ -25,6 +25,8 @@ pub(crate) struct Content {
     pub(crate) is_partial: bool,
     pub(crate) users: Vec<Vec<u8>>,
     pub(crate) removed_users: Vec<Vec<u8>>,
+    /// Each has a name, a space and a value.
+    pub(crate) settings: Vec<String>,
 }
 
 impl Restore<'_> {
@@ -40,6 +42,7 @@ impl Restore<'_> {
                 }
                 Record::User(user) => content.users.push(user),
                 Record::RemovedUser(name) => content.removed_users.push(name),
+                Record::Setting(setting) => content.settings.push(String::from_utf8_lossy(&setting).into_owned()),
                 Record::Unfit(why, name) => return Err(unfit(why, &name)),
                 _ => {}
             }
@@ -48,7 +51,7 @@ impl Restore<'_> {
         Ok(content)
     }
 
-    /// Replaces existing keys, and returns the number of all. It sets no users.
+    /// Replaces existing keys, and returns the number of all. It sets no users and no settings.
     pub(crate) fn load(&self, cluster: &Cluster, mut first_slots: Vec<u16>) -> Done<u64> {
         first_slots.sort_unstable();
         let (first_slots, whole_bytes) = (&first_slots[..], self.memory.whole_bytes);
@@ -62,7 +65,7 @@ impl Restore<'_> {
                 Record::Script(source) => for_code.call(0, &[b"SCRIPT", b"LOAD", &source], |_| Ok(())),
                 Record::Token(token) => for_code.raise_token(token),
                 Record::Key(_) | Record::Unfit(..) | Record::OfModule(_) => Ok(()),
-                Record::User(_) | Record::RemovedUser(_) => Ok(()),
+                Record::User(_) | Record::RemovedUser(_) | Record::Setting(_) => Ok(()),
             })
         })?;
         marker::end_loading(&mut for_code).map(|()| tally.written)

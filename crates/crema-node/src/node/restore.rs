@@ -3,7 +3,7 @@
 //! ```text
 //!   no stage --the cluster has keys-----------------------------------------------------------------> Over
 //!            \--> Listing --no voter has a backup---------------------------------------------------/
-//!                    ^    \--a voter with the newest one wins--> Running --check, load users and keys--> Restored
+//!                    ^    \--a voter with the newest one wins--> Running --check the file, and load it--> Restored
 //!                    \-------------------------a failure--------/
 //! ```
 
@@ -14,15 +14,18 @@ use crate::backup::store::Store;
 use crate::clock;
 use crate::import::client::Client;
 use crate::import::cluster::Cluster;
+use crate::import::input::shown;
 use crate::import::memory::Memory;
 use crate::import::restore::Restore;
 use crate::import::{Done, failed, now_ms};
+use crate::node::memory;
 use crate::resp::server::ProgramListener;
+use crate::setting_names::OF_CLUSTER;
 use crate::units;
 use bytes::Bytes;
 use crema_core::Reply;
 use crema_shard::client::request::Request;
-use crema_shard::message::shared::{Change, Edits, Name};
+use crema_shard::message::shared::{Change, Edits, Name, Setting};
 use crema_shard::{ClientResult, RoutingView, Token};
 use std::io;
 use std::ops::RangeInclusive;
@@ -154,18 +157,21 @@ impl Attempt {
         }
         let backup = format!("{name}, which is {} old", units::seconds(now_ms().saturating_sub(*began_ms) / 1000));
         front.backups.restore.report(format!("this node restores {backup}"));
-        let restore = Restore { open: &|| store.read(name), memory: Memory::ask(&mut cluster)? };
+        let mut restore = Restore { open: &|| store.read(name), memory: Memory::ask(&mut cluster)? };
         let content = restore
             .check()
             .and_then(
                 |content| if content.is_partial { Err(failed("it was made during an import")) } else { Ok(content) },
             )
             .map_err(|why| failed(format!("{name}: {why}. Without this file, it takes the one before")))?;
-        self.check_room(content.bytes, &restore.memory)?;
         // Nodes without the setting have served until they saw the stage.
         if !has_written && cluster.count_keys()? > 0 {
             return self.end(HAS_KEYS.to_owned());
         }
+        // They decide whether the keys fit.
+        let mut notes = self.set_settings(&mut cluster, &content.settings)?;
+        restore.memory = Memory::ask(&mut cluster)?;
+        self.check_room(content.bytes, &restore.memory)?;
         if !self.advance(Stage::Running { node: this, attempt, has_written: true }) {
             return Ok(());
         }
@@ -176,9 +182,27 @@ impl Attempt {
         content.removed_users.iter().try_for_each(|name| cluster.call(0, &[b"ACL", b"DELUSER", name], |_| Ok(())))?;
         let keys = restore.load(&cluster, self.view.shards.iter().map(|shard| shard.range.start).collect())?;
         let keys = units::counted(keys as usize, "key");
-        let note = ignored.map(|other| format!(" It has ignored {other}, which another cluster has written."));
-        let event = format!("Node {this} has restored {keys} from {backup}.{}", note.unwrap_or_default());
+        notes.extend(ignored.map(|other| format!(" It has ignored {other}, which another cluster has written.")));
+        let event = format!("Node {this} has restored {keys} from {backup}.{}", notes.concat());
         self.end_as(Stage::Restored { generation: self.view.generation }, event)
+    }
+
+    /// An operator may have set a value in the new cluster, and that one stays. Returns a note for each that does not fit.
+    fn set_settings(&self, cluster: &mut Cluster, settings: &[String]) -> Done<Vec<String>> {
+        let (table, mut notes) = (self.node.front.live.table(), Vec::new());
+        let exceeds_machine =
+            |value: &str| value.parse().ok().zip(memory::machine()).is_some_and(|(bytes, most): (u64, _)| bytes > most);
+        for (name, value) in settings.iter().filter_map(|setting| setting.split_once(' ')) {
+            match OF_CLUSTER.into_iter().find(|(known, _)| *known == name).map(|(_, setting)| setting) {
+                Some(setting) if table.text(setting).is_some() => {}
+                Some(Setting::MaxMemory) if exceeds_machine(value) => {
+                    notes.push(format!(" It has left out {name} {value}, because its machine has less memory."));
+                }
+                Some(_) => cluster.call(0, &[b"CONFIG", b"SET", name.as_bytes(), value.as_bytes()], |_| Ok(()))?,
+                None => notes.push(format!(" It has left out the unknown setting {}.", shown(name.as_bytes()))),
+            }
+        }
+        Ok(notes)
     }
 
     /// The backup of a full cache can exceed the limit a little, and eviction takes care of that.

@@ -12,7 +12,7 @@ use crate::node::memory::Pressure;
 use crate::peers::PeersHandle;
 use crate::resident::{self, CLAIMS};
 use crate::resp::FrontConfig;
-use crate::resp::setting_names::OF_CLUSTER;
+use crate::setting_names;
 use crema_core::store::Table;
 use crema_shard::cluster::budget::data_limit;
 use crema_shard::cluster::table::NO_INCARNATION;
@@ -252,11 +252,10 @@ pub(super) async fn follow_shared(front: Arc<FrontConfig>) {
     loop {
         front.clients().iter().for_each(|client| client.wake());
         let (table, accounts) = (front.live.table(), front.users.accounts());
-        let settings = OF_CLUSTER.iter().filter(|(name, _)| *name != "lua-time-limit").filter_map(|(name, setting)| {
-            let value = table.text(*setting)?;
-            Some(format!(
+        let settings = setting_names::stored(&table).map(|(name, value)| {
+            format!(
                 "CONFIG SET has set {name} to {value} for all nodes. CONFIG UNSET {name} restores their configuration"
-            ))
+            )
         });
         let overrides: Vec<String> = settings.chain(accounts.warnings()).collect();
         overrides.iter().filter(|line| !reported.contains(*line)).for_each(|line| tracing::warn!("{line}"));

@@ -29,7 +29,6 @@ pub(crate) mod listener;
 pub(crate) mod outage;
 pub mod plan;
 pub mod server;
-pub(crate) mod setting_names;
 pub(crate) mod shared;
 pub(crate) mod shortage;
 mod size_limits;

@@ -25,6 +25,8 @@ pub const TOKEN_FIELD: &[u8] = b"crema-token";
 pub const USER_FIELD: &[u8] = b"crema-user";
 /// The one with the name of a user that a command has removed, although the files of the nodes define it.
 pub const REMOVED_USER_FIELD: &[u8] = b"crema-removed-user";
+/// The one with the name of a setting, a space, and the value that CONFIG SET has given it for all nodes.
+pub const SETTING_FIELD: &[u8] = b"crema-setting";
 
 /// The server that has written a file, or can load it. They differ in the lifetimes of fields, and in the newest features of streams.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

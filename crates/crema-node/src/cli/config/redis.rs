@@ -1,7 +1,7 @@
 //! Converts `redis.conf` into Crema's file.
 
 use crate::byte_size::{ByteSize, MAX_MEMORY};
-use crate::resp::setting_names::ENCODINGS;
+use crate::setting_names::ENCODINGS;
 use std::fmt::Write;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 

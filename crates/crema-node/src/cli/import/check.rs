@@ -99,6 +99,7 @@ pub(super) struct Survey {
     expired: u64,
     pub(super) libraries: Libraries,
     users: u64,
+    settings: Vec<String>,
     pub(super) commands: u64,
     /// The memory of one replica, by database.
     bytes: [u64; DATABASES as usize],
@@ -137,6 +138,9 @@ impl Survey {
             Item::Record(Record::Library(source)) => self.libraries.add(&source),
             Item::Record(Record::OfModule(name)) if self.modules.len() < MAX_REASONS => _ = self.modules.insert(name),
             Item::Record(Record::User(_)) => self.users += 1,
+            Item::Record(Record::Setting(setting)) => {
+                self.settings.extend((self.settings.len() < MAX_REASONS).then(|| shown(&setting)));
+            }
             Item::Record(Record::OfModule(_) | Record::Script(_) | Record::Token(_) | Record::RemovedUser(_)) => {}
             Item::Commands(commands) => {
                 for command in commands {
@@ -202,6 +206,9 @@ impl Survey {
         }
         if self.users > 0 && !takes_users {
             lines.push(format!("It has {}, which only --users imports.", counted(self.users, "user", "users")));
+        }
+        if !self.settings.is_empty() {
+            lines.push(format!("It has settings, which an import leaves to CONFIG SET: {}.", self.settings.join(", ")));
         }
         if !self.modules.is_empty() {
             let names = Vec::from_iter(self.modules.iter().map(String::as_str)).join(", ");

@@ -320,7 +320,7 @@ impl Import<'_> {
                 users.push(user);
                 Ok(())
             }
-            Record::Unfit(..) | Record::OfModule(_) | Record::RemovedUser(_) => Ok(()),
+            Record::Unfit(..) | Record::OfModule(_) | Record::RemovedUser(_) | Record::Setting(_) => Ok(()),
         })?;
         if is_partial {
             say(

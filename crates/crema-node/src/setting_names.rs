@@ -1,6 +1,6 @@
 //! The names that Redis gives to settings.
 
-use crema_shard::message::shared::Setting;
+use crema_shard::message::shared::{Setting, Shared};
 
 /// The settings that the cluster's table can override.
 pub(crate) const OF_CLUSTER: [(&str, Setting); 7] = [
@@ -12,6 +12,12 @@ pub(crate) const OF_CLUSTER: [(&str, Setting); 7] = [
     ("tcp-keepalive", Setting::Keepalive),
     ("timeout", Setting::IdleTimeout),
 ];
+
+/// The names and values that CONFIG SET has stored in the table, each setting once.
+pub(crate) fn stored(table: &Shared) -> impl Iterator<Item = (&'static str, &str)> {
+    let names = OF_CLUSTER.into_iter().filter(|(name, _)| *name != "lua-time-limit");
+    names.filter_map(|(name, setting)| Some((name, table.text(setting)?)))
+}
 
 /// They only tune how Redis lays out values in memory. With the defaults of Redis 8.8.
 pub(crate) const ENCODINGS: [(&str, &str); 17] = [
