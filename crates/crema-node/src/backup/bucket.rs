@@ -1,16 +1,18 @@
 //! Backups in a bucket of S3. An object appears only when its upload is complete. No task may use or drop these types,
 //! because they have a runtime of their own.
 
+mod errors;
+#[cfg(test)]
+mod tests;
+mod variables;
+
 use super::store::{Store, Upload};
-use crate::net::text_file::plain;
 use crate::resident::CLAIMS;
 use bytes::Bytes;
-use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey};
+use errors::explain;
+use object_store::aws::AmazonS3;
 use object_store::path::Path;
-use object_store::{
-    BackoffConfig, ClientConfigKey, GetOptions, MultipartUpload, ObjectMeta, ObjectStore, ObjectStoreExt,
-    PutPayloadMut, RetryConfig,
-};
+use object_store::{GetOptions, MultipartUpload, ObjectMeta, ObjectStore, ObjectStoreExt, PutPayloadMut};
 use std::io::{self, Read, Write};
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,13 +22,7 @@ use tokio::runtime::Runtime;
 const PART_BYTES: usize = 5 << 20;
 /// An object has at most 10,000 parts. So their size doubles after so many.
 const PARTS_OF_ONE_SIZE: usize = 1_000;
-/// For one request. Replicas keep old values meanwhile.
-const RETRIES: usize = 10;
-const RETRY_TIME: Duration = Duration::from_secs(45);
-const MAX_BACKOFF: Duration = Duration::from_secs(4);
 const ABORT_TIME: Duration = Duration::from_secs(5);
-const MAX_REASON_CHARS: usize = 500;
-const NO_AUTHORITIES: AmazonS3ConfigKey = AmazonS3ConfigKey::Client(ClientConfigKey::NoSystemCertificates);
 
 /// The objects below a prefix.
 #[derive(Clone)]
@@ -36,53 +32,21 @@ pub(crate) struct Bucket {
     runtime: Arc<Runtime>,
 }
 
-fn explain(error: object_store::Error) -> io::Error {
-    let text = error.to_string();
-    let advice = match error {
-        _ if text.contains("NoSuchBucket") => "create the bucket, or correct its name: ",
-        object_store::Error::NotFound { .. } => {
-            return io::Error::new(io::ErrorKind::NotFound, "there is no such object");
-        }
-        _ if text.contains("403 Forbidden") || text.contains("/latest/api/token") => {
-            "check AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and their rights: "
-        }
-        _ => "check the bucket, AWS_REGION and AWS_ENDPOINT_URL: ",
-    };
-    io::Error::other(format!(
-        "{advice}{}",
-        String::from_iter(plain(&text.replace('\n', " ")).chars().take(MAX_REASON_CHARS))
-    ))
-}
-
 impl Bucket {
     /// Takes `BUCKET/PREFIX`. All else comes from the variables `AWS_…`.
     pub(crate) fn open(place: &str) -> io::Result<Bucket> {
+        Bucket::with(place, &variables::of_process(), variables::RETRIES)
+    }
+
+    fn with(place: &str, variables: &variables::Variables, retries: usize) -> io::Result<Bucket> {
         let (name, prefix) = place.split_once('/').unwrap_or((place, ""));
         if name.is_empty() || !name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-._".contains(&byte)) {
             return Err(io::Error::other("write s3://BUCKET/PATH, and name another server in AWS_ENDPOINT_URL"));
         }
-        let backoff = BackoffConfig { max_backoff: MAX_BACKOFF, base: 3.0, ..BackoffConfig::default() };
-        let retry = RetryConfig { backoff, max_retries: RETRIES, retry_timeout: RETRY_TIME };
-        let builder = AmazonS3Builder::from_env().with_bucket_name(name).with_retry(retry);
-        let keys = [AmazonS3ConfigKey::S3Endpoint, AmazonS3ConfigKey::Endpoint];
-        // The library would panic.
-        let endpoint = keys.iter().find_map(|key| builder.get_config_value(key));
-        let scheme =
-            endpoint.map(|url| url.parse::<hyper::Uri>().ok().and_then(|url| url.scheme_str().map(str::to_owned)));
-        let builder = match scheme.as_ref().map(Option::as_deref) {
-            None | Some(Some("https")) => builder,
-            Some(Some("http")) => builder.with_allow_http(true),
-            _ => return Err(io::Error::other("AWS_ENDPOINT_URL must look like https://HOST or http://HOST:PORT")),
-        };
-        // The HTTP client takes the provider of the process. An error means that there is one already.
-        let _ = (*crema_gossip::secure::provider()).clone().install_default();
+        let (s3, prefix) =
+            (variables::client(name, variables, retries)?, Path::parse(prefix).map_err(io::Error::other)?);
         let runtime = Arc::new(tokio::runtime::Builder::new_current_thread().enable_all().build()?);
-        // The library fails on a system without certificate authorities, but a server without TLS needs none.
-        let s3 = builder.clone().build().or_else(|error| match scheme.flatten().as_deref() {
-            Some("http") => builder.with_config(NO_AUTHORITIES, "true").build(),
-            _ => Err(error),
-        });
-        Ok(Bucket { s3: s3.map_err(explain)?, prefix: Path::parse(prefix).map_err(io::Error::other)?, runtime })
+        Ok(Bucket { s3, prefix, runtime })
     }
 
     /// Takes `BUCKET/PREFIX/NAME`, and also returns the name.
