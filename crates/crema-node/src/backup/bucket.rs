@@ -11,6 +11,7 @@ use crate::resident::CLAIMS;
 use bytes::Bytes;
 use errors::explain;
 use object_store::aws::AmazonS3;
+use object_store::list::{PaginatedListOptions, PaginatedListStore};
 use object_store::path::Path;
 use object_store::{GetOptions, MultipartUpload, ObjectMeta, ObjectStore, ObjectStoreExt, PutPayloadMut};
 use std::io::{self, Read, Write};
@@ -22,6 +23,8 @@ use tokio::runtime::Runtime;
 const PART_BYTES: usize = 5 << 20;
 /// An object has at most 10,000 parts. So their size doubles after so many.
 const PARTS_OF_ONE_SIZE: usize = 1_000;
+/// Of one listing. Each has up to 1,000 names.
+const MAX_PAGES: usize = 1_000;
 const ABORT_TIME: Duration = Duration::from_secs(5);
 
 /// The objects below a prefix.
@@ -66,12 +69,22 @@ impl Bucket {
 }
 
 impl Store for Bucket {
-    fn list(&self) -> io::Result<Vec<(String, u64)>> {
-        let objects = self.wait(self.s3.list_with_delimiter(Some(&self.prefix)))?.objects;
+    /// The server selects the names, because the library fails on keys such as `PATH//notes.txt`.
+    fn list(&self, start: &str) -> io::Result<Vec<(String, u64)>> {
+        let (start, mut files, mut page_token) = (self.path(start)?, Vec::new(), None);
         let describe = |object: &ObjectMeta| {
             Some((object.location.filename()?.to_owned(), object.last_modified.timestamp_millis() as u64))
         };
-        Ok(objects.iter().filter_map(describe).collect())
+        for _ in 0..MAX_PAGES {
+            let options = PaginatedListOptions { delimiter: Some("/".into()), page_token, ..Default::default() };
+            let page = self.wait(self.s3.list_paginated(Some(start.as_ref()), options))?;
+            files.extend(page.result.objects.iter().filter_map(describe));
+            page_token = page.page_token.filter(|token| !token.is_empty());
+            if page_token.is_none() {
+                return Ok(files);
+            }
+        }
+        Err(io::Error::other(format!("too many names begin with {start}: delete objects, or choose another path")))
     }
 
     fn create(&self, _: &str, expected: &str) -> io::Result<Box<dyn Upload>> {

@@ -56,7 +56,7 @@ impl Directory {
 
     /// Also returns the result of [`Store::list`].
     fn list(&self, store: &dyn Store) -> io::Result<(Catalog, Vec<(String, u64)>)> {
-        let files = store.list()?;
+        let files = store.list(&self.names.prefix)?;
         Ok((Catalog::new(&self.names, files.iter().map(|(name, _)| name.as_str())), files))
     }
 

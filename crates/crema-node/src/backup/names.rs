@@ -87,7 +87,7 @@ pub(crate) struct Backup {
 #[derive(Clone, Debug)]
 pub(crate) struct Names {
     /// Each name begins with it.
-    prefix: String,
+    pub(super) prefix: String,
 }
 
 impl Names {

@@ -10,8 +10,8 @@ use std::time::UNIX_EPOCH;
 const SYNC_BYTES: usize = 32 << 20;
 
 pub(crate) trait Store: Send {
-    /// Names, with the Unix milliseconds of their last change.
-    fn list(&self) -> io::Result<Vec<(String, u64)>>;
+    /// The names that begin with `start`, and the Unix milliseconds of their last change.
+    fn list(&self, start: &str) -> io::Result<Vec<(String, u64)>>;
     /// A store that shows incomplete files calls it `unfinished`. Another one is faster if it is published as `expected`.
     fn create(&self, unfinished: &str, expected: &str) -> io::Result<Box<dyn Upload>>;
     fn read(&self, name: &str) -> io::Result<Box<dyn Read>>;
@@ -38,10 +38,11 @@ pub(crate) fn in_bucket(path: &Path) -> Option<&str> {
 pub(super) struct OnDisk(pub(super) PathBuf);
 
 impl Store for OnDisk {
-    fn list(&self) -> io::Result<Vec<(String, u64)>> {
+    fn list(&self, start: &str) -> io::Result<Vec<(String, u64)>> {
         let describe = |file: &DirEntry| {
+            let name = file.file_name().into_string().ok().filter(|name| name.starts_with(start))?;
             let written = file.metadata().ok()?.modified().ok()?.duration_since(UNIX_EPOCH).unwrap_or_default();
-            Some((file.file_name().into_string().ok()?, written.as_millis() as u64))
+            Some((name, written.as_millis() as u64))
         };
         Ok(std::fs::read_dir(&self.0)?.collect::<io::Result<Vec<_>>>()?.iter().filter_map(describe).collect())
     }

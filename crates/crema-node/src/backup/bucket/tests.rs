@@ -146,3 +146,20 @@ fn a_private_authority_is_unknown_until_aws_ca_bundle_has_it() {
     assert!(error.starts_with(&server.url) && error.contains("the certificate authority is unknown"), "{error}");
     remove_with(other.pem() + &own.pem()).unwrap();
 }
+
+#[test]
+fn a_listing_has_all_pages_and_is_not_spoiled_by_foreign_objects() {
+    fn object(key: &str) -> String {
+        format!("<Contents><Key>{key}</Key><Size>1</Size><LastModified>1970-01-01T00:00:07Z</LastModified></Contents>")
+    }
+    let server = Server::start(None, |request| {
+        let content = match (request.contains("prefix=path%2Fc-"), request.contains("continuation-token=next")) {
+            (false, _) => "<CommonPrefixes><Prefix>path//</Prefix></CommonPrefixes>".to_owned(),
+            (true, false) => object("path/c-1") + "<NextContinuationToken>next</NextContinuationToken>",
+            (true, true) => object("path/c-2") + "<CommonPrefixes><Prefix>path/c-old/</Prefix></CommonPrefixes>",
+        };
+        (200, format!("<ListBucketResult>{content}</ListBucketResult>"))
+    });
+    let files = server.bucket(&[]).unwrap().list("c-").unwrap();
+    assert_eq!(files, [("c-1".to_owned(), 7000), ("c-2".to_owned(), 7000)]);
+}
