@@ -21,8 +21,10 @@ use tokio::runtime::Runtime;
 
 /// The least that S3 allows. One part is in memory at a time.
 const PART_BYTES: usize = 5 << 20;
-/// An object has at most 10,000 parts. So their size doubles after so many.
-const PARTS_OF_ONE_SIZE: usize = 1_000;
+/// The most that S3 allows.
+const MAX_PARTS: usize = 10_000;
+/// The expected bytes fill at most so many, because a file can be larger than its keys in memory.
+const EXPECTED_PARTS: u64 = 2_500;
 /// Of one listing. Each has up to 1,000 names.
 const MAX_PAGES: usize = 1_000;
 const ABORT_TIME: Duration = Duration::from_secs(5);
@@ -87,9 +89,8 @@ impl Store for Bucket {
         Err(io::Error::other(format!("too many names begin with {start}: delete objects, or choose another path")))
     }
 
-    fn create(&self, _: &str, expected: &str) -> io::Result<Box<dyn Upload>> {
-        let (bucket, expected) = (self.clone(), expected.to_owned());
-        Ok(Box::new(NewObject { bucket, expected, part: PutPayloadMut::new(), sent_parts: 0, multipart: None }))
+    fn create(&self, _: &str, expected: &str, expected_bytes: u64) -> io::Result<Box<dyn Upload>> {
+        Ok(Box::new(NewObject::new(self.clone(), expected, part_bytes(expected_bytes))))
     }
 
     fn read(&self, name: &str) -> io::Result<Box<dyn Read>> {
@@ -97,33 +98,44 @@ impl Store for Bucket {
         Ok(Box::new(Download { bucket: self.clone(), object, fetched: 0, part: Bytes::new() }))
     }
 
-    /// S3 itself copies only up to 5 GB.
-    fn rename(&self, from: &str, to: &str) -> io::Result<()> {
-        let mut copy = self.create(to, to)?;
-        io::copy(&mut self.read(from)?, &mut copy)?;
-        copy.publish(to).and_then(|()| self.remove(from))
-    }
-
     fn remove(&self, name: &str) -> io::Result<()> {
         self.wait(self.s3.delete(&self.path(name)?))
     }
+}
+
+/// Some servers, such as R2, refuse an upload whose parts differ in size.
+fn part_bytes(expected_bytes: u64) -> usize {
+    usize::try_from(expected_bytes.div_ceil(EXPECTED_PARTS)).unwrap_or(usize::MAX).max(PART_BYTES)
 }
 
 struct NewObject {
     bucket: Bucket,
     expected: String,
     part: PutPayloadMut,
+    /// Of each part except the last.
+    part_bytes: usize,
     sent_parts: usize,
     /// An object that fits one part needs none.
     multipart: Option<Box<dyn MultipartUpload>>,
 }
 
 impl NewObject {
-    fn room(&self) -> usize {
-        (PART_BYTES << (self.sent_parts / PARTS_OF_ONE_SIZE)) - self.part.content_length()
+    fn new(bucket: Bucket, expected: &str, part_bytes: usize) -> NewObject {
+        let (expected, part) = (expected.to_owned(), PutPayloadMut::new());
+        NewObject { bucket, expected, part, part_bytes, sent_parts: 0, multipart: None }
     }
 
+    fn room(&self) -> usize {
+        self.part_bytes - self.part.content_length()
+    }
+
+    /// A further part follows.
     fn send_part(&mut self) -> io::Result<()> {
+        if self.sent_parts + 1 == MAX_PARTS {
+            return Err(io::Error::other(
+                "the file is far larger than expected, and needs too many parts: repeat the backup at a node with replicas",
+            ));
+        }
         let (bucket, part) = (&self.bucket, std::mem::take(&mut self.part).freeze());
         let multipart = match &mut self.multipart {
             Some(multipart) => multipart,
@@ -162,7 +174,13 @@ impl Upload for NewObject {
         bucket.wait(multipart.put_part(last))?;
         bucket.wait(multipart.complete())?;
         self.multipart = None;
-        if name == self.expected { Ok(()) } else { bucket.rename(&self.expected, name) }
+        if name == self.expected {
+            return Ok(());
+        }
+        // S3 itself copies only up to 5 GB.
+        let mut copy = NewObject::new(bucket.clone(), name, self.part_bytes);
+        io::copy(&mut bucket.read(&self.expected)?, &mut copy)?;
+        copy.publish(name).and_then(|()| bucket.remove(&self.expected))
     }
 }
 

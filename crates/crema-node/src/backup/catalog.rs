@@ -17,6 +17,8 @@ pub(crate) struct Origin {
     pub(super) role: Role,
     /// Its history has begun with the restore of a backup.
     pub(super) was_restored: bool,
+    /// The memory of one copy of its keys.
+    pub(super) data_bytes: u64,
 }
 
 /// What a history is for the others in its place.

@@ -89,7 +89,7 @@ impl Watcher {
         }
         for copy in catalog.unmarked_copies(own) {
             let (name, place) = (directory.names.copy(copy), directory.path.display());
-            let mut marker = store.create(&format!("{name}-{}", directory.node), &name)?;
+            let mut marker = store.create(&format!("{name}-{}", directory.node), &name, 0)?;
             marker.write_all(MARKER_TEXT.as_bytes()).and_then(|()| marker.publish(&name))?;
             tracing::warn!("another cluster with this name writes backups to {place}. {name} marks it as a copy");
         }

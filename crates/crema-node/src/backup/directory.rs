@@ -150,7 +150,8 @@ impl NewFile {
             return Ok(open);
         }
         let (store, Directory { names, node, .. }) = (self.directory.open()?, &self.directory);
-        let upload = store.create(&names.unfinished(*node, self.origin.history), &self.name(1)?)?;
+        let upload =
+            store.create(&names.unfinished(*node, self.origin.history), &self.name(1)?, self.origin.data_bytes)?;
         Ok((store, upload))
     }
 

@@ -80,6 +80,8 @@ pub(crate) struct Status {
     /// Of the running backup: those that are written, and about how many there are.
     pub keys_written: u64,
     pub keys_expected: u64,
+    /// The memory of one copy of all keys, as the leaders have last reported it.
+    pub data_bytes: u64,
     /// Of the last successful one.
     pub last_keys: u64,
     /// When the last successful backup began, and the last one into the directory. After a restart, both are the
@@ -141,6 +143,10 @@ impl Backups {
     /// This node's replicas have applied so many further log entries.
     pub(crate) fn count_changes(&self, entries: u64) {
         self.lock().unsaved_changes += entries;
+    }
+
+    pub(crate) fn set_data_bytes(&self, bytes: u64) {
+        self.lock().data_bytes = bytes;
     }
 
     fn lock(&self) -> MutexGuard<'_, Status> {
@@ -212,10 +218,10 @@ impl Backups {
     }
 
     fn origin(&self, view: &RoutingView) -> Origin {
-        let history = History::of(view);
-        let role = self.lock().role.filter(|(seen, _)| Some(*seen) == history).map(|(_, role)| role);
+        let (history, Status { role, data_bytes, .. }) = (History::of(view), self.status());
+        let role = role.filter(|(seen, _)| Some(*seen) == history).map(|(_, role)| role);
         let was_restored = Stage::of(view) == Some(Stage::Restored { generation: view.generation });
-        Origin { since: view.since, history, role: role.unwrap_or_default(), was_restored }
+        Origin { since: view.since, history, role: role.unwrap_or_default(), was_restored, data_bytes }
     }
 
     /// Returns the number of keys.

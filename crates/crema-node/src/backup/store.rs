@@ -13,9 +13,9 @@ pub(crate) trait Store: Send {
     /// The names that begin with `start`, and the Unix milliseconds of their last change.
     fn list(&self, start: &str) -> io::Result<Vec<(String, u64)>>;
     /// A store that shows incomplete files calls it `unfinished`. Another one is faster if it is published as `expected`.
-    fn create(&self, unfinished: &str, expected: &str) -> io::Result<Box<dyn Upload>>;
+    /// `expected_bytes` is an estimate of its size.
+    fn create(&self, unfinished: &str, expected: &str, expected_bytes: u64) -> io::Result<Box<dyn Upload>>;
     fn read(&self, name: &str) -> io::Result<Box<dyn Read>>;
-    fn rename(&self, from: &str, to: &str) -> io::Result<()>;
     fn remove(&self, name: &str) -> io::Result<()>;
     /// Gives a file a second name, if that costs no room. Otherwise no file has that name afterwards.
     fn link(&self, _name: &str, _second: &str) {}
@@ -47,7 +47,7 @@ impl Store for OnDisk {
         Ok(std::fs::read_dir(&self.0)?.collect::<io::Result<Vec<_>>>()?.iter().filter_map(describe).collect())
     }
 
-    fn create(&self, unfinished: &str, _: &str) -> io::Result<Box<dyn Upload>> {
+    fn create(&self, unfinished: &str, _: &str, _: u64) -> io::Result<Box<dyn Upload>> {
         create_dir(&self.0)?;
         let path = self.0.join(unfinished);
         Ok(Box::new(Unfinished { file: create_file(&path)?, path, dir: self.0.clone(), unsynced: 0 }))
@@ -55,10 +55,6 @@ impl Store for OnDisk {
 
     fn read(&self, name: &str) -> io::Result<Box<dyn Read>> {
         Ok(Box::new(File::open(self.0.join(name))?))
-    }
-
-    fn rename(&self, from: &str, to: &str) -> io::Result<()> {
-        std::fs::rename(self.0.join(from), self.0.join(to))
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
@@ -69,7 +65,8 @@ impl Store for OnDisk {
         let new = format!("{second}-new");
         // The rest of a crash, if any.
         let _ = self.remove(&new);
-        if std::fs::hard_link(self.0.join(name), self.0.join(&new)).and_then(|()| self.rename(&new, second)).is_err() {
+        let linked = std::fs::hard_link(self.0.join(name), self.0.join(&new));
+        if linked.and_then(|()| std::fs::rename(self.0.join(&new), self.0.join(second))).is_err() {
             let _ = self.remove(second);
         }
     }

@@ -80,6 +80,8 @@ pub(super) async fn observe(
             let others = Vec::from_iter(reports_of_others(status, &view, now));
             *observer.front.stats.data.keys_of_others.lock().expect("no panic while held") =
                 sum_of_counts(others.iter().map(|(_, report)| report.keys));
+            let led = others.iter().map(|(_, report)| report).chain([&own]).flat_map(|report| &report.led);
+            observer.front.backups.set_data_bytes(led.map(|(_, load)| load.bytes).sum());
             let all = others.into_iter().chain([(view.this, own)]);
             reports = Some((all.collect(), status.moves_open as u64));
         }

@@ -163,3 +163,31 @@ fn a_listing_has_all_pages_and_is_not_spoiled_by_foreign_objects() {
     let files = server.bucket(&[]).unwrap().list("c-").unwrap();
     assert_eq!(files, [("c-1".to_owned(), 7000), ("c-2".to_owned(), 7000)]);
 }
+
+fn accept_parts(request: &str) -> (u16, String) {
+    match request.starts_with("POST") {
+        true => (200, "<Result><UploadId>u</UploadId><ETag>e</ETag></Result>".to_owned()),
+        false => accept(request),
+    }
+}
+
+#[test]
+fn all_parts_but_the_last_are_equal_also_after_a_thousand() {
+    let server = Server::start(None, accept_parts);
+    let mut object = NewObject::new(server.bucket(&[]).unwrap(), "a", 2);
+    object.write_all(&[0; 2 * 1_010 + 1]).and_then(|()| object.publish("a")).unwrap();
+    let requests = server.requests.lock().unwrap();
+    let parts = Vec::from_iter(requests.iter().filter(|(head, _)| head.contains("partNumber")).map(|(_, len)| *len));
+    assert_eq!(parts, [vec![2; 1_010], vec![1]].concat());
+}
+
+#[test]
+fn parts_have_room_for_four_times_the_expected_bytes_and_their_number_has_a_limit() {
+    assert_eq!([0, 10 << 30].map(part_bytes), [PART_BYTES; 2]);
+    assert!(part_bytes(1 << 40) as u64 * MAX_PARTS as u64 >= 4 << 40);
+    let server = Server::start(None, accept_parts);
+    let mut object = NewObject::new(server.bucket(&[]).unwrap(), "a", 1);
+    object.sent_parts = MAX_PARTS - 2;
+    object.write_all(b"ab").unwrap();
+    assert!(object.write_all(b"c").unwrap_err().to_string().contains("too many parts"));
+}

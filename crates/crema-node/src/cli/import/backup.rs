@@ -7,7 +7,7 @@ use crate::backup::bucket::Bucket;
 use crate::backup::store::{Store, in_bucket};
 use crate::cli::text::say;
 use crate::cli::{CliError, HttpArgs, ask, config};
-use crate::http::bodies::MemberBody;
+use crate::http::bodies::{MemberBody, ShardBody};
 use crate::http::client::AdminEndpoint;
 use crate::import::client::{Client, Value, field};
 use crate::import::download::{self, AGAIN, ATTEMPTS, Checked, NewFile};
@@ -76,7 +76,8 @@ pub(in crate::cli) fn backup(args: &BackupArgs) -> Done {
     let (keys, len) = if let Some(place) = in_bucket(path) {
         let (bucket, name) = Bucket::of_object(place).map_err(unwritable).map_err(CliError::Usage)?;
         with_failover(checked_endpoint(args)?, |endpoint| {
-            let (mut upload, bytes) = (bucket.create(name, name).map_err(cannot_write)?, ProgressBar::hidden());
+            let mut upload = bucket.create(name, name, data_bytes(endpoint)).map_err(cannot_write)?;
+            let bytes = ProgressBar::hidden();
             let keys = write(endpoint, &mut bytes.wrap_write(&mut upload))?;
             upload.publish(name).map(|()| (keys, bytes.position())).map_err(cannot_write)
         })?
@@ -119,6 +120,14 @@ impl From<Unfinished> for CliError {
 fn checked_endpoint(args: &BackupArgs) -> Done<AdminEndpoint> {
     let endpoint = args.at.endpoint()?;
     ask::fetch(&endpoint, "/v1/status").map(|_| endpoint)
+}
+
+/// About the memory of one copy of all keys. A node knows only its own replicas, so each other shard counts as its largest.
+fn data_bytes(endpoint: &AdminEndpoint) -> u64 {
+    let shards = ask::fetch(endpoint, "/v1/shards").ok();
+    let shards: Vec<ShardBody> = shards.and_then(|text| serde_json::from_str(&text).ok()).unwrap_or_default();
+    let largest = shards.iter().filter_map(|shard| shard.bytes).max().unwrap_or(0);
+    shards.iter().map(|shard| shard.bytes.unwrap_or(largest)).sum()
 }
 
 /// Repeats an interrupted attempt. If its node has stopped, the next one goes to another member.
