@@ -70,6 +70,20 @@ fn uploads_and_downloads_survive_broken_connections_and_a_failed_upload_leaves_n
 }
 
 #[test]
+fn the_address_of_another_store_is_refused_by_name() {
+    let _turn = turn().unwrap();
+    for line in [
+        "backup gs://b/a.rdb",
+        "import gs://b/a.rdb",
+        "config check --backup-dir=gs://b",
+        "config check --restore-from=gs://b",
+    ] {
+        let args = Vec::from_iter(line.split(' ').map(str::to_owned));
+        ends(Process::spawn("command", &Scratch::new().unwrap(), &args).unwrap(), 2, "does not support gs://");
+    }
+}
+
+#[test]
 fn an_emptied_cluster_serves_only_after_its_newest_backup_is_back_although_the_restoring_node_dies() {
     let _turn = turn().unwrap();
     let Some(bucket) = Bucket::start().unwrap() else { return skip("a bucket", NO_SEAWEEDFS) };

@@ -35,6 +35,21 @@ pub(crate) fn in_bucket(path: &Path) -> Option<&str> {
         .map(|(_, rest)| rest)
 }
 
+/// Fails for the address of a store that Crema reaches only through the protocol of S3, if at all.
+pub(crate) fn refuse_other_store(path: &Path) -> Result<(), String> {
+    let scheme =
+        path.to_str().and_then(|text| text.trim().split_once("://")).map(|(scheme, _)| scheme.to_ascii_lowercase());
+    match scheme.as_deref() {
+        Some(scheme @ ("gs" | "gcs")) => Err(format!(
+            "Crema does not support {scheme}://. Write s3://BUCKET/PATH, with AWS_ENDPOINT_URL=https://storage.googleapis.com and an HMAC key"
+        )),
+        Some(scheme @ ("az" | "azure" | "abfs" | "abfss" | "r2" | "s3a")) => Err(format!(
+            "Crema does not support {scheme}://. For a server that speaks S3, write s3://BUCKET/PATH, and set AWS_ENDPOINT_URL"
+        )),
+        _ => Ok(()),
+    }
+}
+
 pub(super) struct OnDisk(pub(super) PathBuf);
 
 impl Store for OnDisk {

@@ -1,6 +1,6 @@
 //! The configuration of a node. `settings.rs` declares the settings.
 
-use crate::backup::store::in_bucket;
+use crate::backup::store::{in_bucket, refuse_other_store};
 pub use crate::byte_size::ByteSize;
 pub(crate) use crate::byte_size::MAX_MEMORY;
 pub use crate::config_error::ConfigError;
@@ -259,6 +259,7 @@ impl NodeConfig {
         }
         let is_url = |dir: &&PathBuf| dir.to_string_lossy().contains("://") && !dir.exists();
         for (key, dir) in [("backup_dir", &self.backup_dir), ("restore_from", &self.restore_from)] {
+            dir.as_deref().map_or(Ok(()), refuse_other_store).map_err(|why| format!("{key}: {why}"))?;
             if dir.as_ref().filter(is_url).is_some_and(|url| !cfg!(feature = "cli") || in_bucket(url).is_none()) {
                 return Err(format!("{key} must be a directory, or s3://BUCKET/PATH in the crema program"));
             }

@@ -4,7 +4,7 @@ use super::tunnel::cluster_at;
 use super::{Done, counted, failed};
 use crate::backup::STOPPING;
 use crate::backup::bucket::Bucket;
-use crate::backup::store::{Store, in_bucket};
+use crate::backup::store::{Store, in_bucket, refuse_other_store};
 use crate::cli::text::say;
 use crate::cli::{CliError, HttpArgs, ask, config};
 use crate::http::bodies::{MemberBody, ShardBody};
@@ -47,6 +47,7 @@ pub struct BackupArgs {
 
 pub(in crate::cli) fn backup(args: &BackupArgs) -> Done {
     let path = &args.file;
+    refuse_other_store(path).map_err(CliError::Usage)?;
     let unwritable = |error: io::Error| format!("cannot write {}: {error}", path.display());
     if path == Path::new("-") {
         if io::stdout().is_terminal() {

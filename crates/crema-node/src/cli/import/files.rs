@@ -4,7 +4,7 @@ use super::commands::{self, Command};
 use super::gzip::{self, Unpacker};
 use super::{Done, bar, failed};
 use crate::backup::bucket::Bucket;
-use crate::backup::store::{Store, in_bucket};
+use crate::backup::store::{Store, in_bucket, refuse_other_store};
 use crate::cli::CliError;
 use crate::import::input::{Input, invalid};
 use crate::import::rdb::{self, Record};
@@ -52,6 +52,7 @@ pub(super) fn open(path: &Path) -> Done<Vec<Part>> {
         }
         None => CliError::Usage(format!("cannot read {}: {error}", path.display())),
     };
+    refuse_other_store(path).map_err(CliError::Usage)?;
     if let Some(place) = in_bucket(path) {
         let (name, mut file) = (path.display().to_string(), temporary()?);
         let unreadable = |error| format!("cannot read {name}: {error}");
