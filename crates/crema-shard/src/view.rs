@@ -45,6 +45,8 @@ pub struct RoutingView {
     pub recovery: Option<Recovery>,
     /// The time of that recovery, or else of the bootstrap. Earlier backups may have data that the cluster has lost.
     pub since: WallTime,
+    /// The replica that has last re-created a lost group. It changes with each recovery, also of a single shard.
+    pub last_recreated_by: Option<ReplicaId>,
     /// How the shards change.
     pub shape: crate::cluster::table::Shape,
     /// The users and settings of the table.

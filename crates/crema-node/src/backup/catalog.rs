@@ -15,8 +15,8 @@ pub(crate) struct Origin {
     pub(super) since: WallTime,
     pub(super) history: Option<History>,
     pub(super) role: Role,
-    /// Its history has begun with the restore of a backup.
-    pub(super) was_restored: bool,
+    /// What a backup without keys means. `None` if a recovery may have emptied the cluster.
+    pub(super) without_keys: Option<Content>,
     /// The memory of one copy of its keys.
     pub(super) data_bytes: u64,
 }

@@ -137,12 +137,10 @@ pub(super) struct NewFile {
 impl NewFile {
     fn name(&self, keys: u64) -> io::Result<String> {
         let Directory { names, node, .. } = &self.directory;
-        let content = match keys {
-            0 if self.origin.was_restored => Content::Emptied,
-            0 => Content::Empty,
-            _ => Content::Keys,
-        };
-        names.backup(*node, self.began_ms, self.origin.history, content)
+        match if keys == 0 { self.origin.without_keys } else { Some(Content::Keys) } {
+            Some(content) => names.backup(*node, self.began_ms, self.origin.history, content),
+            None => Ok(names.empty(*node)),
+        }
     }
 
     fn take_or_create(&mut self) -> io::Result<Open> {

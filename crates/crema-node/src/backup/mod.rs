@@ -26,7 +26,7 @@ use crema_shard::message::shared::Name;
 use crema_shard::{BackupEvent, BackupRequest, RoutingView};
 use crossbeam::channel::{Receiver, unbounded};
 use directory::Directory;
-use names::History;
+use names::{Content, History};
 use restore_gate::{RestoreGate, Stage};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
@@ -220,8 +220,12 @@ impl Backups {
     fn origin(&self, view: &RoutingView) -> Origin {
         let (history, Status { role, data_bytes, .. }) = (History::of(view), self.status());
         let role = role.filter(|(seen, _)| Some(*seen) == history).map(|(_, role)| role);
-        let was_restored = Stage::of(view) == Some(Stage::Restored { generation: view.generation });
-        Origin { since: view.since, history, role: role.unwrap_or_default(), was_restored, data_bytes }
+        let without_keys = match view.last_recreated_by {
+            _ if Stage::of(view) == Some(Stage::restored(view)) => Some(Content::Emptied),
+            None => Some(Content::Empty),
+            Some(_) => None,
+        };
+        Origin { since: view.since, history, role: role.unwrap_or_default(), without_keys, data_bytes }
     }
 
     /// Returns the number of keys.
@@ -279,5 +283,29 @@ fn write_table(accounts: &Accounts, file: &mut FileWriter) {
             Some(account) => file.field(USER_FIELD, &[&name[..], &account.user.describe()].join(&b' ')),
             None => file.field(REMOVED_USER_FIELD, name),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crema_core::ReplicaId;
+    use crema_shard::message::shared::Shared;
+
+    #[test]
+    fn after_a_recovery_only_a_restore_lets_empty_backups_count() {
+        let without_keys = |stage: &'static str, recovery: Option<u64>| {
+            let shared = Arc::new(Shared { revision: 1, entries: [(Name::Restore, stage.into())].into() });
+            let view = RoutingView { shared, last_recreated_by: recovery.map(ReplicaId), ..RoutingView::default() };
+            Backups::default().origin(&view).without_keys
+        };
+        assert_eq!(
+            ["over", "restored 0"].map(|stage| without_keys(stage, None)),
+            [Content::Empty, Content::Emptied].map(Some)
+        );
+        assert_eq!(
+            ["over", "restored 0", "restored 7"].map(|stage| without_keys(stage, Some(7))),
+            [None, None, Some(Content::Emptied)]
+        );
     }
 }

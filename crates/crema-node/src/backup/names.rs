@@ -3,13 +3,13 @@
 //! ```text
 //! CLUSTER-NODE-YYYYMMDD-HHMMSS.mmm-HISTORY.rdb   a backup, with the time of its start in UTC
 //! the same with -empty.rdb or -emptied.rdb       one without keys: see `Content`
+//! CLUSTER-NODE-empty.rdb                         the last one without keys that no restore may take
 //! CLUSTER-HISTORY-is-a-copy.txt                  an older cluster has run beside this one
 //! CLUSTER-NODE-HISTORY-unfinished                is being written, on disk
 //! CLUSTER-NODE-latest                            a second name of the last backup, on disk
 //!
 //! Before cluster version 17:
 //! CLUSTER-NODE-YYYYMMDD-HHMMSS.rdb               a backup with keys. 0.2.0 also has `-kept.rdb`.
-//! CLUSTER-NODE-empty.rdb                         the last one without keys
 //! ```
 
 use crema_core::version::BACKUP_HISTORY_VERSION;

@@ -17,8 +17,8 @@ pub(crate) enum Stage {
     Listing { listings: Listings, has_written: bool },
     /// Only this node writes keys. Each of its attempts has a number of its own.
     Running { node: NodeId, attempt: u64, has_written: bool },
-    /// It has finished in this generation of the table. 0.2.0 reads it as `Over`.
-    Restored { generation: u32 },
+    /// It has finished. The number changes with the next recovery. 0.2.0 reads it as `Over`.
+    Restored { recovery: u64 },
     /// It was not needed, or was given up.
     Over,
 }
@@ -27,6 +27,11 @@ impl Stage {
     /// `None` in a new cluster. The loss of all data gives a new table, too.
     pub(crate) fn of(view: &RoutingView) -> Option<Stage> {
         view.shared.entries.get(&Name::Restore).map(|entry| Stage::parse(entry).unwrap_or(Stage::Over))
+    }
+
+    /// The last stage of a restore that finishes now.
+    pub(crate) fn restored(view: &RoutingView) -> Stage {
+        Stage::Restored { recovery: view.last_recreated_by.map_or(0, |replica| replica.0) }
     }
 
     fn parse(entry: &[u8]) -> Option<Stage> {
@@ -41,7 +46,7 @@ impl Stage {
                 attempt: attempt.parse().ok()?,
                 has_written: step == "loads",
             },
-            ["restored", generation] => Stage::Restored { generation: generation.parse().ok()? },
+            ["restored", recovery] => Stage::Restored { recovery: recovery.parse().ok()? },
             _ => return None,
         })
     }
@@ -54,7 +59,7 @@ impl Stage {
             Stage::Running { node, attempt, has_written } => {
                 format!("{} {} {attempt}", if has_written { "loads" } else { "checks" }, node.0).into()
             }
-            Stage::Restored { generation } => format!("restored {generation}").into(),
+            Stage::Restored { recovery } => format!("restored {recovery}").into(),
             Stage::Over => "over".into(),
         }
     }

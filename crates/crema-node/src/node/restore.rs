@@ -158,12 +158,11 @@ impl Attempt {
         let backup = format!("{name}, which is {} old", units::seconds(now_ms().saturating_sub(*began_ms) / 1000));
         front.backups.restore.report(format!("this node restores {backup}"));
         let mut restore = Restore { open: &|| store.read(name), memory: Memory::ask(&mut cluster)? };
-        let content = restore
-            .check()
-            .and_then(
-                |content| if content.is_partial { Err(failed("it was made during an import")) } else { Ok(content) },
-            )
-            .map_err(|why| failed(format!("{name}: {why}. Without this file, it takes the one before")))?;
+        let unusable = |why: String| failed(format!("{name}: {why}. Without this file, it takes the one before"));
+        let content = restore.check().map_err(|why| unusable(why.to_string()))?;
+        if content.is_partial {
+            return Err(unusable("it was made during an import".to_owned()));
+        }
         // Nodes without the setting have served until they saw the stage.
         if !has_written && cluster.count_keys()? > 0 {
             return self.end(HAS_KEYS.to_owned());
@@ -184,7 +183,7 @@ impl Attempt {
         let keys = units::counted(keys as usize, "key");
         notes.extend(ignored.map(|other| format!(" It has ignored {other}, which another cluster has written.")));
         let event = format!("Node {this} has restored {keys} from {backup}.{}", notes.concat());
-        self.end_as(Stage::Restored { generation: self.view.generation }, event)
+        self.end_as(Stage::restored(&self.view), event)
     }
 
     /// An operator may have set a value in the new cluster, and that one stays. Returns a note for each that does not fit.

@@ -135,6 +135,8 @@ impl Report<'_> {
         view.common_version = state.common_version();
         (view.recovery, view.shape, view.lineage) = (state.recovery, state.shape, self.cx.lineage.clone());
         view.since = state.recovery.map_or(state.created_at, |last| last.at);
+        let recreated = state.shards.iter().map(|shard| shard.recreated).chain([state.meta_recreated]);
+        view.last_recreated_by = recreated.flatten().map(|start| start.recreated_by).max();
         view.shared = state.shared.clone();
         view.slots = slots.clone();
         view.shards = state
