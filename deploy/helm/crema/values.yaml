@@ -44,7 +44,7 @@ backup:
   url: ""
   intervalSeconds: 3600
   keep: 24
-  # A new or emptied cluster restores the newest one before it serves.
+  # A new or emptied cluster restores the newest one before it serves. For a drill, also set settings.restore_from.
   restore: false
   # Your own Secret with variables such as AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION and AWS_ENDPOINT_URL.
   secretName: ""
