@@ -117,7 +117,7 @@ fn an_emptied_cluster_serves_only_after_its_newest_backup_is_back_although_the_r
     cluster.restart(1).unwrap();
     cluster.wait_ready(REPLY).unwrap();
     dialogue(&mut c, "DBSIZE -> 0\nSET new v -> OK\nSAVE -> OK");
-    let names = bucket.names().unwrap();
+    let names = Vec::from_iter(bucket.names().unwrap().into_iter().filter(|name| name.ends_with(".rdb")));
     assert!(names.len() == 2 && names.iter().all(|name| !name.contains("empt")), "{names:?}");
 }
 
@@ -185,6 +185,7 @@ fn the_newest_backup_returns_although_each_node_has_a_directory_of_its_own() {
     (1..=3).for_each(|node| std::fs::create_dir(scratch.path().join(node.to_string())).unwrap());
     let flags = [&format!("--backup-dir={}/{{node}}", scratch.path().display())[..], "--restore-backup", NO_DEADLINE];
     let mut cluster = Cluster::ready_keeping(Keeps::Memory, 3, 1, &flags).unwrap();
+    std::fs::remove_dir(scratch.path().join("1")).unwrap();
     for node in [2, 3] {
         run_all(&mut client(&cluster, node), &format!("SET k of-{node}\nSAVE"));
         lose_all_data(&mut cluster);

@@ -3,7 +3,7 @@
 
 use super::names::{Backup, Content, History, Names};
 use crema_core::WallTime;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// A backup that is further in the future comes from a wrong clock, and may be old.
 const MAX_SKEW_MS: u64 = 3_600_000;
@@ -39,18 +39,20 @@ pub(crate) struct Catalog {
     backups: Vec<Backup>,
     /// The histories with a marker.
     copies: Vec<History>,
+    pub(super) announced: Vec<History>,
 }
 
 impl Catalog {
     /// Ignores all other files.
     pub(crate) fn new<'a>(names: &Names, files: impl Iterator<Item = &'a str>) -> Catalog {
-        let (mut backups, mut copies) = (Vec::new(), Vec::new());
+        let (mut backups, mut copies, mut announced) = (Vec::new(), Vec::new(), Vec::new());
         for file in files {
             backups.extend(names.parse_backup(file));
             copies.extend(names.parse_copy(file));
+            announced.extend(names.parse_announcement(file));
         }
         backups.sort_by(|a, b| (b.began_ms, &b.name).cmp(&(a.began_ms, &a.name)));
-        Catalog { backups, copies }
+        Catalog { backups, copies, announced }
     }
 
     /// A copy stays one after a recovery, so the marker can name an earlier history.
@@ -66,16 +68,23 @@ impl Catalog {
         self.backups.iter().any(|backup| backup.history == Some(history))
     }
 
+    /// Each history with the time of its newest backup, or 0 if it has only announced itself.
+    pub(super) fn histories(&self) -> BTreeMap<History, u64> {
+        let mut all = BTreeMap::from_iter(self.announced.iter().map(|history| (*history, 0)));
+        all.extend(self.backups.iter().rev().filter_map(|backup| Some((backup.history?, backup.began_ms))));
+        all
+    }
+
     /// The other clusters that have begun after `own`, which still runs. A copy marks none, because its original may
     /// have started again.
     pub(super) fn unmarked_copies(&self, own: History) -> BTreeSet<History> {
         let is_unmarked = |history| self.marker_of(history).is_none();
-        let all = self.backups.iter().filter_map(|backup| backup.history);
+        let all = self.histories().into_keys();
         all.filter(|other| *other > own && !other.has_id_of(own) && is_unmarked(*other) && is_unmarked(own)).collect()
     }
 
     /// All backups, except empty ones whose history has never had the data.
-    fn trusted(&self) -> impl Iterator<Item = &Backup> {
+    pub(super) fn trusted(&self) -> impl Iterator<Item = &Backup> {
         let with_keys = self.backups.iter().filter(|backup| backup.content == Content::Keys);
         let had_keys = BTreeSet::from_iter(with_keys.map(|backup| backup.history));
         self.backups.iter().filter(move |backup| backup.content != Content::Empty || had_keys.contains(&backup.history))
@@ -90,12 +99,12 @@ impl Catalog {
         self.trusted().filter(is_allowed).max_by_key(rank).or_else(any)
     }
 
-    /// The newest backup, if another cluster has written it, and a restore takes `chosen` instead.
+    /// The newest backup, if a restore takes `chosen` instead.
     pub(crate) fn ignored(&self, chosen: Option<&Backup>) -> Option<&Backup> {
-        self.trusted().next().filter(|newest| chosen.is_none_or(|chosen| chosen.history != newest.history))
+        self.trusted().next().filter(|newest| chosen.is_none_or(|chosen| chosen.began_ms < newest.began_ms))
     }
 
-    /// At most six names, which lead to the same restore as all of them, also beside those of other places.
+    /// At most six names, for the choice among several places: the best and the newest backup, and why they count.
     pub(crate) fn summary(&self, names: &Names, own: Option<History>, now_ms: u64) -> Vec<String> {
         let mut files = BTreeSet::new();
         for backup in self.to_restore(own, now_ms).into_iter().chain(self.backups.first()) {

@@ -4,6 +4,7 @@
 //! CLUSTER-NODE-YYYYMMDD-HHMMSS.mmm-HISTORY.rdb   a backup, with the time of its start in UTC
 //! the same with -empty.rdb or -emptied.rdb       one without keys: see `Content`
 //! CLUSTER-NODE-empty.rdb                         the last one without keys that no restore may take
+//! CLUSTER-HISTORY-has-begun.txt                  shows a history to older ones until its first backup
 //! CLUSTER-HISTORY-is-a-copy.txt                  an older cluster has run beside this one
 //! CLUSTER-NODE-HISTORY-unfinished                is being written, on disk
 //! CLUSTER-NODE-latest                            a second name of the last backup, on disk
@@ -20,6 +21,7 @@ use std::{fmt, io};
 const ID_BITS: u32 = 20;
 const ID_MASK: u64 = (1 << ID_BITS) - 1;
 const COPY: &str = "-is-a-copy.txt";
+const BEGUN: &str = "-has-begun.txt";
 const UNFINISHED: &str = "unfinished";
 
 /// A cluster from its bootstrap, or from a recovery of its table, until it loses that table. It consists of that time
@@ -115,6 +117,14 @@ impl Names {
     pub(super) fn is_unfinished(&self, node: NodeId, name: &str) -> bool {
         let start = name.strip_prefix(&self.of_node(node, "")).and_then(|rest| rest.strip_suffix(UNFINISHED));
         start.is_some_and(|start| start.is_empty() || start.strip_suffix('-').and_then(History::parse).is_some())
+    }
+
+    pub(super) fn announcement(&self, history: History) -> String {
+        format!("{}{history}{BEGUN}", self.prefix)
+    }
+
+    pub(super) fn parse_announcement(&self, name: &str) -> Option<History> {
+        History::parse(name.strip_prefix(&self.prefix)?.strip_suffix(BEGUN)?)
     }
 
     /// The marker of a copy.

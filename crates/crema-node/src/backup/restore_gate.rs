@@ -122,7 +122,7 @@ mod tests {
             assert_eq!(Stage::of(&view).map(Stage::encode), entry.map(Bytes::from));
             [false, true].map(|is_wanted| RestoreGate::new(is_wanted).holds(&view))
         };
-        for listing in ["lists\n", "relists\n1\n2 -\n3 a.rdb b.rdb\n"] {
+        for listing in ["lists\n", "relists\n1 7\n2 -\n3 8 a.rdb b.rdb\n"] {
             assert_eq!(holds(Some(listing), 17), [true; 2]);
         }
         assert_eq!([0, 15, 16].map(|version| holds(None, version)), [[false, true], [false, false], [false, true]]);

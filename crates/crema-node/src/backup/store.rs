@@ -120,7 +120,7 @@ impl Upload for Unfinished {
 
 impl Drop for Unfinished {
     fn drop(&mut self) {
-        // The next backup overwrites it anyway.
+        // A later backup overwrites or deletes it anyway.
         let _ = std::fs::remove_file(&self.path);
     }
 }

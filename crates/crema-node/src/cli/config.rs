@@ -194,6 +194,9 @@ impl Config {
         let has_password = acl.has_password(requirepass.is_some());
         let mut warnings = self.check_exposure(secret.is_some(), has_password)?;
         warnings.extend(self.metadata.keys().filter_map(|key| names::of_metadata(key)));
+        if self.restore_from.is_some() && !self.restore_backup {
+            warnings.push("restore_from has no effect without restore_backup: set that, too".to_owned());
+        }
         if requirepass.is_some() && acl.default_is_open().is_some() {
             warnings.push("requirepass_file has no effect, because acl_file has the user default".to_owned());
         }

@@ -192,8 +192,8 @@ impl DistributedCache {
     /// names. Other keys stay, and so do the users.
     ///
     /// It first reads the whole file. If that is damaged or does not fit, it fails with [`CacheError::Invalid`]. After
-    /// [`CacheError::Partial`], repeat it: the key `crema:import` marks it as unfinished, and makes backups fail. It
-    /// continues if you drop the future.
+    /// [`CacheError::Partial`], repeat it: the key `crema:import` marks it as unfinished, and makes backups fail. To keep
+    /// what has arrived, delete that key. It continues if you drop the future.
     pub async fn restore(&self, path: impl AsRef<Path>) -> Result<u64> {
         let slots = self.own().map(|own| own.client.view().shards.iter().map(|shard| shard.range.start).collect());
         backup::restore(for_files(self)?, path.as_ref(), slots.unwrap_or_default()).await

@@ -4,10 +4,35 @@ use super::Done;
 use super::client::{Pipeline, Value};
 use super::cluster::Cluster;
 use super::rdb::Key;
+use crate::clock;
+use crema_core::MonoTime;
 pub(crate) use crema_core::log::export::IMPORT_MARKER as MARKER;
+use std::time::Duration;
 
 /// Its value while only keys arrive. Such an import can simply be repeated.
 pub(crate) const LOADING: &[u8] = b"loading";
+
+const RENEWAL_PERIOD: Duration = Duration::from_millis(200);
+
+/// Keeps the marker of [`begin_loading`] in use, and sets it again after an eviction, a flush, or the end of another import.
+pub(crate) struct Renewal(Cluster, MonoTime);
+
+impl Renewal {
+    pub(crate) fn new(cluster: &Cluster) -> Renewal {
+        Renewal(cluster.further(0), clock::mono())
+    }
+
+    /// Call this for each key.
+    pub(crate) fn run(&mut self) -> Done {
+        if clock::mono().since(self.1) >= RENEWAL_PERIOD {
+            if !is_loading(&mut self.0)? {
+                begin_loading(&mut self.0)?;
+            }
+            self.1 = clock::mono();
+        }
+        Ok(())
+    }
+}
 
 pub(crate) fn is_marker(key: &Key) -> bool {
     key.db == 0 && key.name == MARKER

@@ -9,6 +9,8 @@ use super::{Done, failed, libraries, marker, now_ms};
 use std::io::{self, BufReader, ErrorKind, Read};
 
 const BUFFER_BYTES: usize = 256 * 1024;
+/// Only 0.2.0 writes such a backup.
+const IS_PARTIAL: &str = "it was made during an import, so it may lack keys. To load it anyway, use `crema import`";
 
 pub(crate) struct Restore<'a> {
     /// Gives the file from its beginning.
@@ -21,8 +23,6 @@ pub(crate) struct Restore<'a> {
 pub(crate) struct Content {
     /// The memory of one copy of the keys.
     pub(crate) bytes: u64,
-    /// The file was made during an import, which 0.2.0 allows.
-    pub(crate) is_partial: bool,
     pub(crate) users: Vec<Vec<u8>>,
     pub(crate) removed_users: Vec<Vec<u8>>,
     /// Each has a name, a space and a value.
@@ -36,10 +36,8 @@ impl Restore<'_> {
         let mut content = Content::default();
         self.read(|record| {
             match record {
-                Record::Key(key) => {
-                    content.bytes += memory_of(&key).map_err(|why| unfit(why, &key.name))?;
-                    content.is_partial |= marker::is_marker(&key);
-                }
+                Record::Key(key) if marker::is_marker(&key) => return Err(failed(IS_PARTIAL)),
+                Record::Key(key) => content.bytes += memory_of(&key).map_err(|why| unfit(why, &key.name))?,
                 Record::User(user) => content.users.push(user),
                 Record::RemovedUser(name) => content.removed_users.push(name),
                 Record::Setting(setting) => content.settings.push(String::from_utf8_lossy(&setting).into_owned()),
@@ -57,10 +55,13 @@ impl Restore<'_> {
         let (first_slots, whole_bytes) = (&first_slots[..], self.memory.whole_bytes);
         let rules = Rules { action: Action::Replace, first_slots, whole_bytes, keeps_expired: false };
         let mut for_code = cluster.further(0);
+        let mut renewal = marker::Renewal::new(cluster);
         marker::begin_loading(&mut for_code)?;
         let tally = keys::process(cluster, rules, |take| {
             self.read(|record| match record {
-                Record::Key(key) if key.expire_at.is_none_or(|at| at >= now_ms()) => take(key),
+                Record::Key(key) if key.expire_at.is_none_or(|at| at >= now_ms()) => {
+                    renewal.run().and_then(|()| take(key))
+                }
                 Record::Library(source) => libraries::load(&mut for_code, &source, true),
                 Record::Script(source) => for_code.call(0, &[b"SCRIPT", b"LOAD", &source], |_| Ok(())),
                 Record::Token(token) => for_code.raise_token(token),

@@ -7,23 +7,23 @@
 //!                    \-------------------------a failure--------/
 //! ```
 
-use crate::backup::listings::{Listings, Turn};
+use crate::backup::listings::{Listing, Listings, Turn};
 use crate::backup::names::{Backup, History, Names};
 use crate::backup::restore_gate::Stage;
-use crate::backup::store::Store;
+use crate::backup::store::{Store, in_bucket};
 use crate::clock;
 use crate::import::client::Client;
 use crate::import::cluster::Cluster;
 use crate::import::input::shown;
 use crate::import::memory::Memory;
-use crate::import::restore::Restore;
+use crate::import::restore::{Content, Restore};
 use crate::import::{Done, failed, now_ms};
 use crate::node::memory;
 use crate::resp::server::ProgramListener;
 use crate::setting_names::OF_CLUSTER;
 use crate::units;
 use bytes::Bytes;
-use crema_core::Reply;
+use crema_core::{EvictionPolicy, Reply};
 use crema_shard::client::request::Request;
 use crema_shard::message::shared::{Change, Edits, Name, Setting};
 use crema_shard::{ClientResult, RoutingView, Token};
@@ -38,11 +38,12 @@ const PAUSE: RangeInclusive<Duration> = Duration::from_millis(200)..=Duration::f
 
 const HAS_KEYS: &str = "The cluster has keys, so it restores no backup.";
 const HAS_A_PART: &str = " The cluster may have a part of the backup, so new ones fail until `crema import --finish`.";
-const UNMARK: &str = "To restore them, delete the file that ends with -is-a-copy.txt";
+const UNMARK: &str = "To restore it, delete the file that ends with -is-a-copy.txt. Otherwise move its backups away";
 
 pub(super) async fn restore_when_empty(node: ProgramListener, mut view_changed: watch::Receiver<()>) {
     let (gate, mut pause) = (&node.front.backups.restore, *PAUSE.start());
     let (names, is_wanted) = (Names::new(&node.front.cluster), node.front.backups.source.is_some());
+    let is_bucket = node.front.backups.source.as_ref().is_some_and(|source| in_bucket(&source.path).is_some());
     loop {
         let view = Arc::clone(&node.client.view());
         let may_return = |other| view.nodes.get(&other).is_some_and(|route| route.approved || route.live);
@@ -53,7 +54,7 @@ pub(super) async fn restore_when_empty(node: ProgramListener, mut view_changed: 
             Some(Stage::Listing { listings, .. })
                 if !is_voter || listings.0.get(&view.this).map(Option::is_some) == Some(is_wanted) =>
             {
-                Some(listings.turn(&names, &view, now_ms()))
+                Some(listings.turn(&names, &view, is_bucket))
             }
             Some(Stage::Running { node, .. }) if *node != view.this && may_return(*node) => Some(Turn::Restores(*node)),
             _ => None,
@@ -69,7 +70,7 @@ pub(super) async fn restore_when_empty(node: ProgramListener, mut view_changed: 
             _ if !is_voter && !runs_here => {}
             _ => {
                 let entry = view.shared.entries.get(&Name::Restore).cloned();
-                let mut attempt = Attempt { node: node.clone(), names: names.clone(), view, entry };
+                let mut attempt = Attempt { node: node.clone(), names: names.clone(), is_bucket, view, entry };
                 let result = tokio::task::spawn_blocking(move || attempt.run()).await;
                 if let Err(why) = result.unwrap_or_else(|error| Err(failed(error.to_string()))) {
                     let advice = "It tries again. To serve without the backup, start the nodes without restore_backup";
@@ -88,10 +89,14 @@ pub(super) async fn restore_when_empty(node: ProgramListener, mut view_changed: 
     }
 }
 
+/// Names and values.
+type Settings<'a> = Vec<(&'a str, &'a str)>;
+
 /// It blocks its thread.
 struct Attempt {
     node: ProgramListener,
     names: Names,
+    is_bucket: bool,
     view: Arc<RoutingView>,
     /// What the table must still have.
     entry: Option<Bytes>,
@@ -109,7 +114,7 @@ impl Attempt {
         };
         let Some(source) = &backups.source else {
             listings.0.insert(this, None);
-            if is_listing && !matches!(listings.turn(&self.names, &self.view, now_ms()), Turn::Own { .. }) {
+            if is_listing && !matches!(listings.turn(&self.names, &self.view, self.is_bucket), Turn::Own { .. }) {
                 self.advance(Stage::Listing { listings, has_written });
                 return Ok(());
             }
@@ -120,20 +125,31 @@ impl Attempt {
             return self.end(HAS_KEYS.to_owned());
         }
         let place = source.path.display();
-        let unreadable = |error: io::Error| match error.kind() {
-            io::ErrorKind::NotFound => failed(format!("{place} does not exist: mount or create it")),
-            _ => failed(format!("cannot read {place}: {error}")),
-        };
+        let unreadable = |error: io::Error| failed(format!("cannot read {place}: {error}"));
         let store = source.open().map_err(unreadable)?;
-        let catalog = source.catalog(&*store).map_err(unreadable)?;
-        listings.0.insert(this, Some(catalog.summary(&self.names, History::of(&self.view), now_ms())));
-        let why = match listings.turn(&self.names, &self.view, now_ms()) {
+        let (files, is_missing) = match source.catalog(&*store) {
+            Ok(catalog) => (catalog.summary(&self.names, History::of(&self.view), now_ms()), false),
+            // A node creates its directory with its first backup.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                tracing::warn!("{place} does not exist, so a restore can take only the backups of other nodes");
+                (Vec::new(), true)
+            }
+            Err(error) => return Err(unreadable(error)),
+        };
+        listings.0.insert(this, Some(Listing { at_ms: now_ms(), files }));
+        let why = match listings.turn(&self.names, &self.view, self.is_bucket) {
             Turn::Lists(_) | Turn::Restores(_) => {
                 self.advance(Stage::Listing { listings, has_written });
                 return Ok(());
             }
-            Turn::Own { chosen: Some(backup), ignored } => return self.restore(&*store, &backup, ignored, has_written),
-            Turn::Own { ignored: Some(other), .. } => format!("all backups are of a copy, such as {other}. {UNMARK}"),
+            Turn::Own { chosen: Some(backup), is_trusted, ignored } => {
+                let last = if is_trusted { Stage::restored(&self.view) } else { Stage::Over };
+                return self.restore(&*store, &backup, ignored, has_written, last);
+            }
+            Turn::Own { ignored: Some(other), .. } => {
+                format!("the only recent backups are of a copy, such as {other}. {UNMARK}")
+            }
+            _ if is_missing => format!("{place} does not exist: mount or create it"),
             _ if has_written => format!("{place} has no backup any more"),
             _ if backups.directory.as_ref().is_none_or(|own| own.path != source.path) => {
                 format!("{place} has no backup of this cluster: check restore_from and cluster")
@@ -147,7 +163,14 @@ impl Attempt {
         Err(failed(why))
     }
 
-    fn restore(&mut self, store: &dyn Store, backup: &Backup, ignored: Option<String>, has_written: bool) -> Done {
+    fn restore(
+        &mut self,
+        store: &dyn Store,
+        backup: &Backup,
+        ignored: Option<String>,
+        has_written: bool,
+        last: Stage,
+    ) -> Done {
         let (front, this, mut cluster) = (self.node.front.clone(), self.view.this, self.cluster());
         let Backup { name, began_ms, .. } = backup;
         // An outdated view, or a late end of an earlier attempt, must not let it write beside clients.
@@ -160,60 +183,74 @@ impl Attempt {
         let mut restore = Restore { open: &|| store.read(name), memory: Memory::ask(&mut cluster)? };
         let unusable = |why: String| failed(format!("{name}: {why}. Without this file, it takes the one before"));
         let content = restore.check().map_err(|why| unusable(why.to_string()))?;
-        if content.is_partial {
-            return Err(unusable("it was made during an import".to_owned()));
-        }
         // Nodes without the setting have served until they saw the stage.
         if !has_written && cluster.count_keys()? > 0 {
             return self.end(HAS_KEYS.to_owned());
         }
-        // They decide whether the keys fit.
-        let mut notes = self.set_settings(&mut cluster, &content.settings)?;
-        restore.memory = Memory::ask(&mut cluster)?;
-        self.check_room(content.bytes, &restore.memory)?;
+        let (settings, mut notes) = self.choose_settings(&content, restore.memory.most_bytes)?;
         if !self.advance(Stage::Running { node: this, attempt, has_written: true }) {
             return Ok(());
         }
         if has_written {
             cluster.flush()?;
         }
+        for (name, value) in settings {
+            cluster.call(0, &[b"CONFIG", b"SET", name.as_bytes(), value.as_bytes()], |_| Ok(()))?;
+        }
+        restore.memory = Memory::ask(&mut cluster)?;
         content.users.iter().try_for_each(|user| cluster.set_user(user))?;
         content.removed_users.iter().try_for_each(|name| cluster.call(0, &[b"ACL", b"DELUSER", name], |_| Ok(())))?;
         let keys = restore.load(&cluster, self.view.shards.iter().map(|shard| shard.range.start).collect())?;
         let keys = units::counted(keys as usize, "key");
-        notes.extend(ignored.map(|other| format!(" It has ignored {other}, which another cluster has written.")));
+        notes.extend(
+            ignored
+                .map(|other| format!(" It has ignored {other}, which another cluster has written, or a wrong clock.")),
+        );
         let event = format!("Node {this} has restored {keys} from {backup}.{}", notes.concat());
-        self.end_as(Stage::restored(&self.view), event)
+        self.end_as(last, event)
     }
 
-    /// An operator may have set a value in the new cluster, and that one stays. Returns a note for each that does not fit.
-    fn set_settings(&self, cluster: &mut Cluster, settings: &[String]) -> Done<Vec<String>> {
-        let (table, mut notes) = (self.node.front.live.table(), Vec::new());
-        let exceeds_machine =
-            |value: &str| value.parse().ok().zip(memory::machine()).is_some_and(|(bytes, most): (u64, _)| bytes > most);
-        for (name, value) in settings.iter().filter_map(|setting| setting.split_once(' ')) {
+    /// The settings to restore, and a note for each one that does not fit. A value that an operator has set in the new
+    /// cluster stays. Fails if the keys do not fit.
+    fn choose_settings<'a>(&self, content: &'a Content, most_bytes: u64) -> Done<(Settings<'a>, Vec<String>)> {
+        let (table, mut chosen, mut notes) = (self.node.front.live.table(), Vec::new(), Vec::new());
+        let (mut evicts, mut limit) = (self.node.front.memory().eviction.is_some(), None);
+        for (name, value) in content.settings.iter().filter_map(|setting| setting.split_once(' ')) {
             match OF_CLUSTER.into_iter().find(|(known, _)| *known == name).map(|(_, setting)| setting) {
                 Some(setting) if table.text(setting).is_some() => {}
-                Some(Setting::MaxMemory) if exceeds_machine(value) => {
-                    notes.push(format!(" It has left out {name} {value}, because its machine has less memory."));
+                Some(Setting::MaxMemory) => limit = Some((name, value)),
+                Some(Setting::Eviction) => {
+                    evicts = EvictionPolicy::by_name(value).is_ok_and(|policy| policy.is_some());
+                    chosen.push((name, value));
                 }
-                Some(_) => cluster.call(0, &[b"CONFIG", b"SET", name.as_bytes(), value.as_bytes()], |_| Ok(()))?,
+                Some(_) => chosen.push((name, value)),
                 None => notes.push(format!(" It has left out the unknown setting {}.", shown(name.as_bytes()))),
             }
         }
-        Ok(notes)
+        if let Some((name, value)) = limit {
+            let machine = memory::machine().unwrap_or(u64::MAX);
+            let bytes = value.parse::<u64>().ok().map(|bytes| if bytes == 0 { machine } else { bytes });
+            if bytes
+                .is_some_and(|bytes| bytes <= machine && self.check_room(content.bytes, bytes / 4 * 3, evicts).is_ok())
+            {
+                chosen.push((name, value));
+                return Ok((chosen, notes));
+            }
+            notes.push(format!(" It has left out {name} {value}, which does not fit the machine or the keys."));
+        }
+        self.check_room(content.bytes, most_bytes, evicts).map(|()| (chosen, notes))
     }
 
     /// The backup of a full cache can exceed the limit a little, and eviction takes care of that.
-    fn check_room(&self, bytes: u64, memory: &Memory) -> Done {
+    fn check_room(&self, bytes: u64, most_bytes: u64, evicts: bool) -> Done {
         let voters = self.view.nodes.values().filter(|route| route.approved).count().max(1) as u64;
         let replicas = self.view.shards.iter().map(|shard| shard.replicas.len() as u64).min().unwrap_or(1);
         let needed = bytes * replicas.min(voters) / voters;
-        let evicted = if self.node.front.memory().eviction.is_some() { needed / 4 } else { 0 };
-        if needed - evicted <= memory.most_bytes {
+        let evicted = if evicts { needed / 4 } else { 0 };
+        if needed - evicted <= most_bytes {
             return Ok(());
         }
-        let [needed, most] = [needed, memory.most_bytes].map(units::bytes);
+        let [needed, most] = [needed, most_bytes].map(units::bytes);
         Err(failed(format!("a node needs {needed} for its keys, and has {most}: raise max_memory, or add voters")))
     }
 

@@ -299,13 +299,14 @@ impl Import<'_> {
         if !self.is_replaying && !self.is_loading {
             say("The cluster refuses the key crema:import. A backup during this import will lack keys.");
         }
+        let mut renewal = self.is_loading.then(|| marker::Renewal::new(&self.cluster));
         let tally = self.process(parts, "importing", action, |record, take| match record {
             Record::Key(key) if marker::is_marker(&key) => {
                 is_partial = true;
                 Ok(())
             }
             Record::Key(key) if !self.is_replaying && key.expire_at.is_some_and(|at| at < now_ms()) => Ok(()),
-            Record::Key(key) => take(key),
+            Record::Key(key) => renewal.as_mut().map_or(Ok(()), marker::Renewal::run).and_then(|()| take(key)),
             Record::Library(source) => libraries::load(&mut for_code, &source, replaces),
             Record::Script(source) => for_code.call(0, &[b"SCRIPT", b"LOAD", &source], |_| Ok(())),
             Record::Token(token) => {
