@@ -40,6 +40,8 @@ const EXPIRY_S: u8 = 253;
 
 /// A server that sends a file of unknown length puts so many random bytes before and after it.
 pub(crate) const MARK_BYTES: usize = 40;
+/// Redis 4 to 6 set this auxiliary field to 1 if they append commands to the same file.
+const PREAMBLE_FIELD: &[u8] = b"aof-preamble";
 const FIRST_VERSION_WITH_CHECKSUM: u16 = 5;
 /// The first byte of a string that is a number of 1, 2 or 4 bytes, or is compressed.
 const SPECIAL_STRINGS: std::ops::RangeInclusive<u8> = 0xc0..=0xc3;
@@ -83,6 +85,8 @@ pub(crate) struct Reader<'a, R> {
     input: &'a mut Input<R>,
     flavour: Flavour,
     has_checksum: bool,
+    /// The records are the beginning of an append-only file.
+    pub(crate) is_preamble: bool,
     db: u64,
     templates: Templates,
     /// A copy of what was read since it was last taken.
@@ -148,6 +152,7 @@ impl<'a, R: BufRead> Reader<'a, R> {
             input,
             flavour: Flavour::Redis,
             has_checksum: true,
+            is_preamble: false,
             db: 0,
             templates: Templates::new(max_bytes),
             copy: Vec::new(),
@@ -186,6 +191,7 @@ impl<'a, R: BufRead> Reader<'a, R> {
                         USER_FIELD => return Ok(Some(Record::User(value))),
                         REMOVED_USER_FIELD => return Ok(Some(Record::RemovedUser(value))),
                         SETTING_FIELD => return Ok(Some(Record::Setting(value))),
+                        PREAMBLE_FIELD => self.is_preamble = value == b"1",
                         _ => {}
                     }
                 }

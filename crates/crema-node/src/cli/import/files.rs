@@ -16,6 +16,8 @@ use std::path::{Path, PathBuf};
 
 const BUFFER_BYTES: usize = 256 * 1024;
 const MAX_MANIFEST_BYTES: u64 = 1 << 20;
+const ZEROS_FOR_COMMANDS: &str = "this append-only file has zeros in the place of its commands. Copy it again, or remove \
+    the zeros with `redis-check-aof --fix`";
 
 /// An RDB file, commands, or the one after the other. It can be gzipped.
 pub(super) struct Part {
@@ -180,6 +182,9 @@ pub(super) fn read(
             if let Err(error) = show(Item::Record(record)) {
                 return Ok(Err(error));
             }
+        }
+        if records.is_preamble && input.peek()? == Some(0) {
+            return Err(invalid(ZEROS_FOR_COMMANDS));
         }
         if input.peek()?.is_some_and(rdb::is_padding) {
             return rdb::skip_padding(input).map(Ok);

@@ -1,6 +1,6 @@
-//! Unpacks a gzipped file. Such a file has one or more *members*, and zeros can follow each of them.
+//! Unpacks a gzipped file. Such a file has one or more *members*, and zeros can follow the last one.
 
-use crate::import::input::Input;
+use crate::import::input::{Input, invalid};
 use flate2::bufread::GzDecoder;
 use std::io::{self, BufRead, Read};
 
@@ -25,7 +25,12 @@ impl<R: BufRead> Read for Unpacker<R> {
             let Some(ended) = self.member.take_if(|_| len == 0 && !buffer.is_empty()) else { return Ok(len) };
             let mut rest = Input::new(ended.into_inner());
             rest.skip_zeros()?;
-            self.member = rest.peek()?.map(|_| GzDecoder::new(rest.source));
+            let has_more = rest.peek()?.is_some();
+            // The zeros can be in the place of a whole member.
+            if has_more && rest.offset > 0 {
+                return Err(invalid("the gzipped data has a gap of zeros. Copy the file again"));
+            }
+            self.member = has_more.then(|| GzDecoder::new(rest.source));
         }
     }
 }

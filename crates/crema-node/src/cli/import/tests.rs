@@ -108,6 +108,34 @@ fn zeros_may_follow_a_file_but_nothing_may_follow_them() {
 }
 
 #[test]
+fn zeros_in_the_place_of_the_commands_after_a_preamble_are_an_error() {
+    let file = |is_preamble: u8, rest: &[u8]| {
+        let records = with_checksum(&[b"REDIS0009\xfa\x0caof-preamble\xc0", &[is_preamble], b"\xff"]);
+        [&records[..], rest].concat()
+    };
+    assert_eq!(items(&file(0, &[0; 99])), Ok(Vec::new()));
+    assert_eq!(items(&file(1, &[])), Ok(Vec::new()));
+    assert_eq!(items(&file(1, COMMANDS)), items(COMMANDS));
+    let damaged = file(1, &[0; 99]);
+    for bytes in [gzipped(&damaged), damaged] {
+        assert!(items(&bytes).unwrap_err().contains("zeros in the place of its commands"));
+    }
+}
+
+#[test]
+fn zeros_in_the_place_of_gzipped_data_are_an_error() {
+    let (packed, member) = (gzipped(&rdb_file()), gzipped(COMMANDS));
+    // The trailer has 8 bytes, and its last ones are zeros anyway.
+    for (zeros, padding) in (4..40).flat_map(|zeros| [(zeros, 0), (zeros, 512)]) {
+        let mut damaged = packed[..packed.len() - zeros].to_vec();
+        damaged.resize(packed.len() + padding, 0);
+        assert!(items(&damaged).is_err(), "{zeros}, {padding}");
+    }
+    let with_gap = [&member[..], &vec![0; member.len()], &member[..]].concat();
+    assert!(items(&with_gap).unwrap_err().contains("a gap of zeros"));
+}
+
+#[test]
 fn a_cut_or_changed_file_is_named_with_its_offset() {
     let file = rdb_file();
     for len in 1..file.len() {
