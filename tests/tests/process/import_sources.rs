@@ -226,3 +226,13 @@ fn a_producer_s_retry_adds_no_entry_after_an_import_of_a_rewritten_append_only_f
     expect(&mut c, "XADD s IDMP p after * f 2", after);
     dialogue(&mut c, "XLEN s -> 3\nEXISTS empty -> 1");
 }
+
+#[test]
+fn a_file_without_a_checksum_is_imported_with_a_warning() {
+    let _turn = turn().unwrap();
+    let (cluster, mut c) = one_node(&[]);
+    let file = cluster.scratch().path().join("zeroed.rdb");
+    std::fs::write(&file, [&b"REDIS0011\0\x01k\x01v\xff"[..], &[0; 512]].concat()).unwrap();
+    import(&cluster, &[file.to_str().unwrap()], 0, "zeroed.rdb has no checksum");
+    dialogue(&mut c, "GET k -> v");
+}

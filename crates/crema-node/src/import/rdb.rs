@@ -84,7 +84,8 @@ pub(crate) enum Record {
 pub(crate) struct Reader<'a, R> {
     input: &'a mut Input<R>,
     flavour: Flavour,
-    has_checksum: bool,
+    /// It is certain only after the last record.
+    pub(crate) has_checksum: bool,
     /// The records are the beginning of an append-only file.
     pub(crate) is_preamble: bool,
     db: u64,
@@ -214,6 +215,7 @@ impl<'a, R: BufRead> Reader<'a, R> {
         let computed = self.input.checksum.take();
         // A server with `rdbchecksum no` writes 0.
         let stored = if self.has_checksum { u64::from_le_bytes(self.input.array()?) } else { 0 };
+        self.has_checksum = stored != 0;
         if stored == 0 || Some(stored) == computed { Ok(()) } else { Err(invalid("the checksum is wrong")) }
     }
 

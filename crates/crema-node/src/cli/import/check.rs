@@ -21,6 +21,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The report names so many reasons and modules. A damaged file could have any number.
 const MAX_REASONS: usize = 32;
+const HAS_NO_CHECKSUM: &str = "has no checksum, so the import cannot find all damage. That is normal with \
+    `rdbchecksum no`, and before Redis 2.6. Otherwise zeros have overwritten its end: copy it again.";
 
 /// What the cluster can take, as one of its nodes sees it.
 pub(super) struct Capacity {
@@ -109,6 +111,8 @@ pub(super) struct Survey {
     pub(super) has_gaps: bool,
     modules: BTreeSet<String>,
     loses_names: bool,
+    /// The names of such files.
+    without_checksum: Vec<String>,
 }
 
 impl Survey {
@@ -117,14 +121,14 @@ impl Survey {
         let (mut survey, bar) = (Survey::default(), progress("checking", parts));
         for part in parts {
             part.read(&bar, capacity.key_bytes(), |item| {
-                survey.take(item, capacity);
+                survey.take(item, part, capacity);
                 Ok(())
             })?;
         }
         Ok(survey)
     }
 
-    fn take(&mut self, item: Item, capacity: &Capacity) {
+    fn take(&mut self, item: Item, part: &Part, capacity: &Capacity) {
         match item {
             Item::Record(Record::Key(key)) => match memory_of(&key) {
                 Err(why) => self.add_unfit(why, key.name),
@@ -142,6 +146,7 @@ impl Survey {
                 self.settings.extend((self.settings.len() < MAX_REASONS).then(|| shown(&setting)));
             }
             Item::Record(Record::OfModule(_) | Record::Script(_) | Record::Token(_) | Record::RemovedUser(_)) => {}
+            Item::NoChecksum => self.without_checksum.extend((!part.is_scan).then(|| part.name.clone())),
             Item::Commands(commands) => {
                 for command in commands {
                     self.commands += 1;
@@ -214,6 +219,7 @@ impl Survey {
             let names = Vec::from_iter(self.modules.iter().map(String::as_str)).join(", ");
             lines.push(format!("Modules have stored data beside the keys, such as indexes. It is left out: {names}."));
         }
+        lines.extend(self.without_checksum.iter().map(|name| format!("warning: {name} {HAS_NO_CHECKSUM}")));
         lines.extend(self.loses_names.then(|| NAMES_ARE_LOST.to_owned()));
         let unfit = self.unfit.iter();
         lines.extend(unfit.map(|(why, (count, key))| format!("Does not fit: {why} ({count}, first {}).", shown(key))));

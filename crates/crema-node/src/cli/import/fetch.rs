@@ -76,7 +76,7 @@ pub(super) fn scan(server: &Server) -> Done<Part> {
     let listed =
         BTreeSet::from_iter(listed.lines().filter_map(|line| line.strip_prefix("db")?.split(':').next()?.parse().ok()));
     let flavour = if field(&info, "valkey_version").is_some() { Flavour::Valkey } else { Flavour::Redis };
-    into_file(server, "scanning", |to, bar| {
+    let mut part = into_file(server, "scanning", |to, bar| {
         let (client, to) = (&mut server.connect()?, &mut bar.wrap_write(to));
         to.write_all(header(flavour.version()).as_bytes())?;
         match libraries_in(client.call(&[b"FUNCTION", b"DUMP"])?) {
@@ -98,7 +98,9 @@ pub(super) fn scan(server: &Server) -> Done<Part> {
         }
         // The checksum 0 is not checked.
         to.write_all(&[END]).and_then(|()| to.write_all(&[0; 8]))
-    })
+    })?;
+    part.is_scan = true;
+    Ok(part)
 }
 
 /// The records in a reply of FUNCTION DUMP. Each managed service refuses that command with its own words.

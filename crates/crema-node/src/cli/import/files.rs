@@ -26,6 +26,8 @@ pub(super) struct Part {
     /// It stays open, because a server may replace the file or append to it.
     file: File,
     pub(super) len: u64,
+    /// The import has written it itself, without a checksum.
+    pub(super) is_scan: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -33,6 +35,8 @@ pub(super) enum Item {
     Record(Record),
     /// They take effect together.
     Commands(Vec<Command>),
+    /// No checksum has confirmed the records before it.
+    NoChecksum,
 }
 
 /// A file without a name, which disappears with this process.
@@ -63,7 +67,7 @@ pub(super) fn open(path: &Path) -> Done<Vec<Part>> {
             bucket.read(object).and_then(|from| io::copy(&mut bar("fetching", None).wrap_read(from), &mut file));
         return match copied {
             Ok(0) => Err(failed(format!("{name} is empty"))),
-            Ok(len) => Ok(vec![Part { name, file, len }]),
+            Ok(len) => Ok(vec![Part { name, file, len, is_scan: false }]),
             Err(error) if error.raw_os_error().is_some() => Err(cannot_buffer(error)),
             Err(error) => Err(failed(unreadable(error))),
         };
@@ -146,7 +150,7 @@ fn of_manifest(path: &Path) -> Done<Vec<PathBuf>> {
 
 impl Part {
     pub(super) fn new(name: String, file: File) -> io::Result<Part> {
-        Ok(Part { name, len: file.metadata()?.len(), file })
+        Ok(Part { name, len: file.metadata()?.len(), file, is_scan: false })
     }
 
     /// Shows its items in order. `bar` counts the bytes of the file. Keys of more than `key_bytes` do not fit.
@@ -182,6 +186,11 @@ pub(super) fn read(
             if let Err(error) = show(Item::Record(record)) {
                 return Ok(Err(error));
             }
+        }
+        if !records.has_checksum
+            && let Err(error) = show(Item::NoChecksum)
+        {
+            return Ok(Err(error));
         }
         if records.is_preamble && input.peek()? == Some(0) {
             return Err(invalid(ZEROS_FOR_COMMANDS));

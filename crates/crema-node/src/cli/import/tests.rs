@@ -136,6 +136,19 @@ fn zeros_in_the_place_of_gzipped_data_are_an_error() {
 }
 
 #[test]
+fn a_missing_checksum_is_reported_also_in_a_padded_or_gzipped_file() {
+    let file = rdb_file();
+    let mut expected = items(&file).unwrap();
+    assert!(!expected.contains(&Item::NoChecksum));
+    expected.push(Item::NoChecksum);
+    let zeroed = |zeros: usize| [&file[..file.len() - 8], &vec![0; zeros]].concat();
+    let of_version_4 = [&b"REDIS0004"[..], &RECORDS.concat()].concat();
+    for bytes in [zeroed(8), zeroed(512), gzipped(&zeroed(512)), of_version_4] {
+        assert_eq!(items(&bytes).as_ref(), Ok(&expected));
+    }
+}
+
+#[test]
 fn a_cut_or_changed_file_is_named_with_its_offset() {
     let file = rdb_file();
     for len in 1..file.len() {
@@ -174,7 +187,7 @@ fn a_file_of_any_version_is_read_until_a_record_is_unknown() {
 fn type_22_differs_between_valkey_and_early_versions_of_redis() {
     let expiries = |head: &[u8], fields: &[u8]| {
         let all = items(&[head, b"\x16\x01k\x01", fields, b"\xff\0\0\0\0\0\0\0\0"].concat()).unwrap();
-        let [Item::Record(Record::Key(key))] = &all[..] else { panic!("{all:?}") };
+        let [Item::Record(Record::Key(key)), Item::NoChecksum] = &all[..] else { panic!("{all:?}") };
         summarise(1, &key.body, WallTime(0)).unwrap().expiry_sum
     };
     assert_eq!(expiries(b"REDIS0012", b"\x21\x01a\x01b"), 33);
