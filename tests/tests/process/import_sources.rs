@@ -236,3 +236,23 @@ fn a_file_without_a_checksum_is_imported_with_a_warning() {
     import(&cluster, &[file.to_str().unwrap()], 0, "zeroed.rdb has no checksum");
     dialogue(&mut c, "GET k -> v");
 }
+
+#[test]
+fn each_kind_of_source_warns_that_the_names_of_idmpauto_are_lost() {
+    const WARNING: &str = "warning: the source seems to use `XADD … IDMPAUTO`";
+    let _turn = turn().unwrap();
+    let Some((redis, mut r)) = start_redis(&["--appendonly", "yes", "--appendfsync", "always"]) else { return };
+    let (cluster, mut c) = one_node(&[]);
+    let (server, dir) = (format!("redis://{}", redis.addr), redis.dir().join("appendonlydir"));
+    let follow = spawn_import(&cluster, &[&server, "--follow"]);
+    wait_for_line(&follow, "To switch", 1);
+    run_all(&mut r, "XADD s * f 0\nXCFGSET s IDMP-DURATION 86400\nXADD s IDMPAUTO p * f 1");
+    wait_for_line(&follow, WARNING, 1);
+    follow.signal(Signal::INT).unwrap();
+    ends(follow, 0, "Switch now:");
+    dialogue(&mut c, "XLEN s -> 2");
+
+    import(&cluster, &[&server, "--flush"], 0, WARNING);
+    import(&cluster, &[&server, "--flush", "--scan"], 0, WARNING);
+    import(&cluster, &[dir.to_str().unwrap(), "--flush"], 0, WARNING);
+}

@@ -49,6 +49,7 @@ const SPECIAL_STRINGS: std::ops::RangeInclusive<u8> = 0xc0..=0xc3;
 const REUSED_BYTES: usize = 16 * 1024;
 const ID_BYTES: u64 = 16;
 const TIME_BYTES: u64 = 8;
+const DERIVED_NAME_BYTES: usize = 16;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Key {
@@ -88,6 +89,8 @@ pub(crate) struct Reader<'a, R> {
     pub(crate) has_checksum: bool,
     /// The records are the beginning of an append-only file.
     pub(crate) is_preamble: bool,
+    /// A stream has a name for which [`is_derived_name`] holds. It is certain only after the last record.
+    pub(crate) has_derived_names: bool,
     db: u64,
     templates: Templates,
     /// A copy of what was read since it was last taken.
@@ -128,6 +131,20 @@ pub(crate) fn without_metadata(body: &[u8]) -> io::Result<&[u8]> {
     Ok(input.source)
 }
 
+/// Whether Redis seems to have derived this name from an entry, for `XADD … IDMPAUTO`. Crema derives other names, so such
+/// a name matches no retry. A binary name of `IDMP` can look the same.
+pub(crate) fn is_derived_name(name: &[u8]) -> bool {
+    name.len() == DERIVED_NAME_BYTES && !name.iter().all(u8::is_ascii_graphic)
+}
+
+/// Whether the payload is a stream with such a name.
+pub(crate) fn has_derived_names(payload: &[u8]) -> bool {
+    let Ok([code @ (STREAM_8_6 | STREAM_8_8), value @ ..]) = without_metadata(payload) else { return false };
+    let mut input = Input::new(value);
+    let mut reader = Reader::new(&mut input, payload.len());
+    reader.stream(*code).is_ok() && reader.has_derived_names
+}
+
 /// The length of an unknown record is unknown, too. So no later record can be read.
 fn unknown(what: &str, code: u8, advice: &str) -> io::Error {
     invalid(format!(
@@ -154,6 +171,7 @@ impl<'a, R: BufRead> Reader<'a, R> {
             flavour: Flavour::Redis,
             has_checksum: true,
             is_preamble: false,
+            has_derived_names: false,
             db: 0,
             templates: Templates::new(max_bytes),
             copy: Vec::new(),
@@ -184,6 +202,8 @@ impl<'a, R: BufRead> Reader<'a, R> {
                     match &name[..] {
                         SCRIPT_FIELD => return Ok(Some(Record::Script(value))),
                         TOKEN_FIELD => {
+                            // It follows the keys of a backup, whose names Crema has derived itself.
+                            self.has_derived_names = false;
                             let token = str::from_utf8(&value).ok().and_then(|digits| digits.parse().ok());
                             return token
                                 .map(|token| Some(Record::Token(token)))
@@ -347,7 +367,14 @@ impl<'a, R: BufRead> Reader<'a, R> {
             self.numbers(2)?;
             self.list(|producer| {
                 producer.strings(1)?;
-                producer.list(|name| name.strings(1).and_then(|()| name.numbers(2)))
+                producer.list(|entry| {
+                    let start = entry.copy.len();
+                    entry.strings(1)?;
+                    // A name of that length is never compressed, and one byte has its length.
+                    let name = entry.copy.get(start + 1..).filter(|_| !entry.is_too_large);
+                    entry.has_derived_names |= name.is_some_and(is_derived_name);
+                    entry.numbers(2)
+                })
             })?;
             self.numbers(2)?;
         }

@@ -1,6 +1,6 @@
 //! Reads the whole source before anything moves, and finds what the cluster cannot take.
 
-use super::commands::{NAMES_ARE_LOST, Target};
+use super::commands::{DERIVED_NAMES_ARE_LOST, NAMES_ARE_LOST, Target};
 use super::files::{Item, Part};
 use super::{Done, counted, failed, progress};
 use crate::cli::ask::fetch;
@@ -111,6 +111,7 @@ pub(super) struct Survey {
     pub(super) has_gaps: bool,
     modules: BTreeSet<String>,
     loses_names: bool,
+    has_derived_names: bool,
     /// The names of such files.
     without_checksum: Vec<String>,
 }
@@ -147,6 +148,7 @@ impl Survey {
             }
             Item::Record(Record::OfModule(_) | Record::Script(_) | Record::Token(_) | Record::RemovedUser(_)) => {}
             Item::NoChecksum => self.without_checksum.extend((!part.is_scan).then(|| part.name.clone())),
+            Item::DerivedNames => self.has_derived_names = true,
             Item::Commands(commands) => {
                 for command in commands {
                     self.commands += 1;
@@ -221,6 +223,7 @@ impl Survey {
         }
         lines.extend(self.without_checksum.iter().map(|name| format!("warning: {name} {HAS_NO_CHECKSUM}")));
         lines.extend(self.loses_names.then(|| NAMES_ARE_LOST.to_owned()));
+        lines.extend(self.has_derived_names.then(|| DERIVED_NAMES_ARE_LOST.to_owned()));
         let unfit = self.unfit.iter();
         lines.extend(unfit.map(|(why, (count, key))| format!("Does not fit: {why} ({count}, first {}).", shown(key))));
         lines.join("\n")

@@ -2,6 +2,7 @@
 
 use super::payloads;
 use crate::import::input::{Input, invalid, length, shown};
+use crate::import::rdb::{has_derived_names, is_derived_name};
 use crate::import::unfit::Unfit;
 use crema_core::command::{Caller, Cmd, OwnedArgs, Parsed, prepare};
 use crema_core::limits::{DATABASES, MAX_ARGUMENTS, MAX_REQUEST_BYTES};
@@ -13,10 +14,17 @@ use std::io::{self, BufRead};
 const WORD_BYTES: usize = 16;
 /// Its position among the words of RESTORE.
 const PAYLOAD: usize = 3;
+/// Its position among the words of XIDMPRECORD.
+const NAME: usize = 3;
 
 /// For [`Command::is_left_out`].
 pub(super) const NAMES_ARE_LOST: &str = "warning: streams forget the names of `XADD … IDMP` that arrive as commands, so a \
     producer's retry adds a second entry. To keep them, run `crema upgrade finalize` before the import.";
+
+/// For [`is_derived_name`].
+pub(super) const DERIVED_NAMES_ARE_LOST: &str = "warning: the source seems to use `XADD … IDMPAUTO`. The cluster does not \
+    recognise the entries that Redis has added that way, so a retry adds a second entry. Let the producers finish their \
+    retries before you switch.";
 
 /// Which commands the cluster takes.
 #[derive(Clone, Copy, Debug)]
@@ -78,6 +86,11 @@ impl Command {
         self.words.get(PAYLOAD).filter(|_| self.is(&["restore"])).map(Vec::as_slice)
     }
 
+    fn stores_derived_name(&self) -> bool {
+        let name = self.words.get(NAME).filter(|_| self.is(&["xidmprecord"]));
+        name.is_some_and(|name| is_derived_name(name)) || self.payload().is_some_and(has_derived_names)
+    }
+
     /// The payloads of one transaction can grow by `room` together.
     fn with_portable_payload(mut self, room: &mut usize) -> Command {
         if let Some(portable) = self.payload().and_then(|payload| payloads::portable(payload, *room)) {
@@ -91,7 +104,9 @@ impl Command {
     /// - It adds the ID that it has chosen to `XADD … IDMP`, so XIDMPRECORD must store the name. A duplicate has added
     ///   nothing, but comes, too, with `*`.
     /// - It turns `~` into `=` with the result of the trim, and keeps `LIMIT`.
-    fn add_for_client(mut self, commands: &mut Vec<Command>) {
+    ///
+    /// Returns whether it has added an entry without its `IDMPAUTO`.
+    fn add_for_client(mut self, commands: &mut Vec<Command>) -> bool {
         let (mut position, mut origin) = (2, Words::new());
         let (mut is_approximate, mut limits) = (false, Vec::new());
         while let Some(word) = self.words.get(position).filter(|_| self.is(&["xadd", "xtrim"])) {
@@ -110,7 +125,7 @@ impl Command {
                     position += 2;
                 }
                 b"nomkstream" | b"keepref" | b"delref" | b"acked" => position += 1,
-                b"*" if !origin.is_empty() => return,
+                b"*" if !origin.is_empty() => return false,
                 _ => break,
             }
         }
@@ -125,6 +140,7 @@ impl Command {
         limits.into_iter().rev().filter(|_| !is_approximate).for_each(|limit| drop(self.words.drain(limit)));
         commands.push(self);
         commands.extend(record);
+        origin.first().is_some_and(|option| option.eq_ignore_ascii_case(b"idmpauto"))
     }
 }
 
@@ -134,6 +150,8 @@ pub(super) struct Reader {
     db: u64,
     /// It has passed a `REPLCONF GETACK`.
     pub(super) wants_acknowledgement: bool,
+    /// It has passed an `XADD … IDMPAUTO`, or a name of one.
+    pub(super) has_derived_names: bool,
 }
 
 impl Reader {
@@ -152,7 +170,8 @@ impl Reader {
                 let number = command.words.get(1).and_then(|db| u64::try_from(parse_i64(db)?).ok());
                 db = number.ok_or_else(|| invalid("a SELECT has no number"))?;
             } else {
-                command.with_portable_payload(&mut room).add_for_client(&mut commands);
+                self.has_derived_names |= command.stores_derived_name();
+                self.has_derived_names |= command.with_portable_payload(&mut room).add_for_client(&mut commands);
             }
             if !is_in_transaction {
                 // After a broken link, the whole transaction comes again.

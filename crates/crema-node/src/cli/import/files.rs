@@ -37,6 +37,8 @@ pub(super) enum Item {
     Commands(Vec<Command>),
     /// No checksum has confirmed the records before it.
     NoChecksum,
+    /// The items before it seem to have names of `XADD … IDMPAUTO`.
+    DerivedNames,
 }
 
 /// A file without a name, which disappears with this process.
@@ -187,9 +189,11 @@ pub(super) fn read(
                 return Ok(Err(error));
             }
         }
-        if !records.has_checksum
-            && let Err(error) = show(Item::NoChecksum)
-        {
+        let findings = [
+            (!records.has_checksum).then_some(Item::NoChecksum),
+            records.has_derived_names.then_some(Item::DerivedNames),
+        ];
+        if let Err(error) = findings.into_iter().flatten().try_for_each(&mut *show) {
             return Ok(Err(error));
         }
         if records.is_preamble && input.peek()? == Some(0) {
@@ -210,5 +214,5 @@ pub(super) fn read(
             return Ok(Err(error));
         }
     }
-    Ok(Ok(()))
+    Ok(if reader.has_derived_names { show(Item::DerivedNames) } else { Ok(()) })
 }

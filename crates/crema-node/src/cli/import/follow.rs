@@ -89,6 +89,7 @@ fn attempt(import: &mut Import<'_>, primaries: &Primaries, roles: &[Primary<'_>]
         is_partial: import.args.partial,
         target: import.capacity.target(),
         has_lost_names: false.into(),
+        has_lost_derived_names: false.into(),
         is_cluster: primaries.slots.is_some(),
         tell: &tell,
     };

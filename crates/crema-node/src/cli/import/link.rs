@@ -1,7 +1,7 @@
 //! The link to one primary, as its replica. It puts the primary's commands into the backlog, and survives breaks.
 
 use super::backlog::{Backlog, Head};
-use super::commands::{Command, NAMES_ARE_LOST, Reader, Target};
+use super::commands::{Command, DERIVED_NAMES_ARE_LOST, NAMES_ARE_LOST, Reader, Target};
 use super::failover::Primary;
 use super::fetch::{self, Answer, Position};
 use super::replay::Batch;
@@ -72,6 +72,8 @@ pub(super) struct Shared<'a> {
     pub(super) target: Target,
     /// A link has printed [`NAMES_ARE_LOST`].
     pub(super) has_lost_names: AtomicBool,
+    /// A link has printed [`DERIVED_NAMES_ARE_LOST`].
+    pub(super) has_lost_derived_names: AtomicBool,
     pub(super) is_cluster: bool,
     /// Prints a line.
     pub(super) tell: &'a (dyn Fn(String) + Sync),
@@ -125,6 +127,9 @@ impl Link<'_> {
                     writes += u64::from(!command.is(&["del", "unlink", "hdel"]));
                     batch.push(command);
                 }
+            }
+            if std::mem::take(&mut self.reader.has_derived_names) && !shared.has_lost_derived_names.swap(true, SeqCst) {
+                (shared.tell)(DERIVED_NAMES_ARE_LOST.to_owned());
             }
             if std::mem::take(&mut self.reader.wants_acknowledgement) {
                 let feed = input.source.get_mut();

@@ -384,7 +384,7 @@ impl Import<'_> {
                 part.read(&bar, self.capacity.key_bytes(), |item| match item {
                     Item::Record(Record::Key(key)) if self.args.partial && memory_of(&key).is_err() => Ok(()),
                     Item::Record(record) => handle(record, take),
-                    Item::Commands(_) | Item::NoChecksum => Ok(()),
+                    Item::Commands(_) | Item::NoChecksum | Item::DerivedNames => Ok(()),
                 })
             })
         })

@@ -212,7 +212,6 @@ fn only_commands_on_data_are_repeated() {
         ("xadd s maxlen = 7 limit 100 2-0 limit 1", "xadd s maxlen = 7 2-0 limit 1"),
         ("xtrim limit LIMIT 5 minid = 1-0", "xtrim limit minid = 1-0"),
         ("xtrim s maxlen ~ 7 limit 5", "xtrim s maxlen ~ 7 limit 5"),
-        ("XADD idmp NOMKSTREAM IDMPAUTO p 2-0 a b", "XADD idmp NOMKSTREAM 2-0 a b"),
     ] {
         let mut bytes = Pipeline::default();
         bytes.push(&command(0, sent).words);
@@ -222,6 +221,32 @@ fn only_commands_on_data_are_repeated() {
     let mut duplicate = Pipeline::default();
     duplicate.push(&command(0, "xadd s idmp p 1 * a b").words);
     assert_eq!(items(&duplicate.bytes), Ok(Vec::new()));
+}
+
+#[test]
+fn xadd_with_idmpauto_is_repeated_without_it_and_reported() {
+    let mut bytes = Pipeline::default();
+    bytes.push(&command(0, "XADD idmp NOMKSTREAM IDMPAUTO p 2-0 a b").words);
+    let repeated = Item::Commands(vec![command(0, "XADD idmp NOMKSTREAM 2-0 a b")]);
+    assert_eq!(items(&bytes.bytes), Ok(vec![repeated, Item::DerivedNames]));
+}
+
+#[test]
+fn stored_names_of_idmpauto_are_reported_unless_they_are_in_a_backup() {
+    let is_reported = |bytes: &[u8]| items(bytes).unwrap().contains(&Item::DerivedNames);
+    // Redis 8.8 derives it from the entry `f v`.
+    let derived = b"\x6e\x95\x72\x9e\xe7\x27\xf0\x81\x4a\xed\xff\xba\x55\x73\x00\x79";
+    for (name, is_derived) in [(derived, true), (b"order-0000000001", false)] {
+        // A stream without entries and groups, and with one name of the producer `p`.
+        let value = [&[0u8; 10][..], b"\x01\x01\x01\x01p\x01\x10", &name[..], b"\x01\x00\x01\x00"].concat();
+        let file = |field: &[u8]| with_checksum(&[b"REDIS0014\x1b\x01s", &value, field, b"\xff"]);
+        assert_eq!(is_reported(&file(b"")), is_derived);
+        assert!(!is_reported(&file(b"\xfa\x0bcrema-token\x010")));
+
+        let payload = [&b"\x1b"[..], &value[..], &[14, 0], &[0; 8]].concat();
+        assert_eq!(is_reported(&Pipeline::of(&[b"RESTORE", b"s", b"0", &payload]).bytes), is_derived);
+        assert_eq!(is_reported(&Pipeline::of(&[b"XIDMPRECORD", b"s", b"p", name, b"1-0"]).bytes), is_derived);
+    }
 }
 
 #[test]
