@@ -16,7 +16,7 @@ pub mod mutants;
 pub mod pipelining;
 pub mod pool;
 pub mod run;
-#[cfg(test)]
+#[cfg(all(test, feature = "scenarios"))]
 mod scenarios;
 pub mod scripts;
 pub mod workload;
