@@ -244,7 +244,7 @@ fn each_kind_of_source_warns_that_the_names_of_idmpauto_are_lost() {
     let Some((redis, mut r)) = start_redis(&["--appendonly", "yes", "--appendfsync", "always"]) else { return };
     let (cluster, mut c) = one_node(&[]);
     let (server, dir) = (format!("redis://{}", redis.addr), redis.dir().join("appendonlydir"));
-    let follow = spawn_import(&cluster, &[&server, "--follow"]);
+    let mut follow = spawn_import(&cluster, &[&server, "--follow"]);
     wait_for_line(&follow, "To switch", 1);
     run_all(&mut r, "XADD s * f 0\nXCFGSET s IDMP-DURATION 86400\nXADD s IDMPAUTO p * f 1");
     wait_for_line(&follow, WARNING, 1);

@@ -7,7 +7,7 @@
 #[cfg(feature = "cli")]
 pub(crate) mod bucket;
 pub(crate) mod catalog;
-pub(crate) mod copies;
+pub(crate) mod copied_clusters;
 pub(crate) mod directory;
 pub(crate) mod listings;
 pub(crate) mod names;

@@ -230,9 +230,10 @@ impl Attempt {
         if let Some((name, value)) = limit {
             let machine = memory::machine().unwrap_or(u64::MAX);
             let bytes = value.parse::<u64>().ok().map(|bytes| if bytes == 0 { machine } else { bytes });
-            if bytes
-                .is_some_and(|bytes| bytes <= machine && self.check_room(content.bytes, bytes / 4 * 3, evicts).is_ok())
-            {
+            if bytes.is_some_and(|bytes| {
+                bytes <= machine
+                    && self.check_room(content.bytes, crema_shard::cluster::budget::data_limit(bytes), evicts).is_ok()
+            }) {
                 chosen.push((name, value));
                 return Ok((chosen, notes));
             }

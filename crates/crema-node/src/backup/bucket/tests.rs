@@ -134,7 +134,7 @@ fn a_private_authority_is_unknown_until_aws_ca_bundle_has_it() {
         let key = rcgen::KeyPair::generate().unwrap();
         (params.self_signed(&key).unwrap(), key)
     });
-    let tls = ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
+    let tls = ServerConfig::builder_with_provider(crema_gossip::secure::provider());
     let tls = tls.with_safe_default_protocol_versions().unwrap().with_no_client_auth();
     let tls = tls.with_single_cert(vec![own.der().clone()], PrivateKeyDer::Pkcs8(key.serialize_der().into())).unwrap();
     let (server, file) = (Server::start(Some(tls), accept), tempfile::NamedTempFile::new().unwrap());

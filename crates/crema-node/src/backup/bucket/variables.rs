@@ -25,7 +25,7 @@ pub(super) fn of_process() -> Variables {
 
 pub(super) fn client(bucket: &str, variables: &Variables, max_retries: usize) -> io::Result<AmazonS3> {
     // The HTTP client takes the provider of the process. An error means that there is one already.
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    let _ = (*crema_gossip::secure::provider()).clone().install_default();
     let backoff = BackoffConfig { max_backoff: MAX_BACKOFF, base: 3.0, ..BackoffConfig::default() };
     let retry = RetryConfig { backoff, max_retries, retry_timeout: RETRY_TIME };
     let options = authorities(variables)?.into_iter().fold(ClientOptions::new(), ClientOptions::with_root_certificate);

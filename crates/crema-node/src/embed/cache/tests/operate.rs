@@ -48,7 +48,7 @@ async fn no_backup_succeeds_while_a_restore_is_unfinished() {
     node.list::<u32>("jobs").push_back(&7).await.unwrap();
     node.backup(&path).await.unwrap();
     node.set_user("marks", ["on", ">p", "~crema:*", "+@all"]).await.unwrap();
-    node.set_user("loads", ["on", ">p", "~jobs", "+@all"]).await.unwrap();
+    node.set_user("loads", ["on", ">p", "~other", "+@all"]).await.unwrap();
     let interrupted = remote(&node, "marks:p@").await.unwrap().restore(&path).await;
     assert!(matches!(interrupted, Err(CacheError::Partial { .. })), "{interrupted:?}");
     let refused = node.backup(&path).await;
@@ -57,7 +57,14 @@ async fn no_backup_succeeds_while_a_restore_is_unfinished() {
     assert!(is_explained, "{refused:?}");
     assert_eq!(node.restore(&path).await, Ok(1));
     node.backup(&path).await.unwrap();
+    std::fs::write(&path, [&b"REDIS0011\0\x05other\x01v\xff"[..], &[0; 8]].concat()).unwrap();
     assert_eq!(remote(&node, "loads:p@").await.unwrap().restore(&path).await, Ok(1));
+}
+
+#[tokio::test]
+async fn min_replicas_to_write_is_zero_or_one() {
+    let refused = DistributedCache::new(alone().with_min_replicas_to_write(2)).await.map(drop);
+    assert!(format!("{refused:?}").contains("must be 0 or 1, not 2"), "{refused:?}");
 }
 
 #[tokio::test]
