@@ -149,13 +149,16 @@ impl JobRequest {
     }
 }
 
-/// Memory beyond the shard's limit, in bytes.
+/// What a job may use beyond the shard's limit of memory, in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reserve {
     /// What the leader can get for one request. A request that needs no more waits for it.
     pub headroom: u64,
     /// Otherwise a script may let the shard grow to this size, after [`WriteSet::allow_overdraft`].
     pub ceiling: u64,
+    /// Scripts must not [add data](Op::adds_data). The node of the job knows that of each shard.
+    #[serde(skip)]
+    pub is_disk_full: bool,
 }
 
 /// Requests, and the state to execute them on.

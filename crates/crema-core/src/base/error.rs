@@ -116,6 +116,12 @@ pub enum OpError {
     /// The shard has dropped the chunks of a large request, because they came too slowly. Try again.
     #[error("the shard has lost a part of the command, so it was not executed. Try again")]
     Unstaged,
+    /// Most replicas of the shard lack room on their disks. Delete keys, or free some space.
+    #[error(
+        "the disks of the shard are full, so the command was not executed. Free some space on them, or delete keys: \
+         see `crema status`"
+    )]
+    DiskFull,
 }
 
 /// Why a shard does not serve.

@@ -113,6 +113,11 @@ pub struct Process {
 }
 
 impl Process {
+    /// Whether its logs are on disk. Only then can an incarnation have several processes.
+    pub fn has_disk(self) -> bool {
+        self.boot > 0
+    }
+
     /// Names its sessions, see [`crate::encode_open_session`].
     pub fn gateway(&self) -> Incarnation {
         const ODD: u128 = 0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835;

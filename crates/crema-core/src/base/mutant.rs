@@ -268,11 +268,17 @@ pub enum Mutant {
     HolderAheadOfCaches,
     /// A read of several keys under leases does not check that the first ones are unchanged.
     LeasedKeysReadOnce,
+    /// A leader with a full disk refuses a write at once, although an earlier copy of it may be in the log.
+    RefusalSkipsLog,
+    /// A follower with a full disk gets all entries.
+    FullFollowerGetsEntries,
+    /// WAIT counts each running replica, also one that lacks the entry.
+    WaitCountsReplicas,
 }
 
 impl Mutant {
     /// All faults.
-    pub const ALL: [Mutant; 131] = [
+    pub const ALL: [Mutant; 134] = [
         Mutant::AckBeforeApply,
         Mutant::ReusedReadContext,
         Mutant::PersistAfterSend,
@@ -404,6 +410,9 @@ impl Mutant {
         Mutant::TailMissesVictims,
         Mutant::HolderAheadOfCaches,
         Mutant::LeasedKeysReadOnce,
+        Mutant::RefusalSkipsLog,
+        Mutant::FullFollowerGetsEntries,
+        Mutant::WaitCountsReplicas,
     ];
 }
 

@@ -102,6 +102,10 @@ pub const UPLOAD_REPORT_VERSION: u32 = 16;
 pub const NEGATIVE_ZERO_VERSION: u32 = 16;
 /// The first one with all that Redis 8.10 sends to a replica: hashes with templates in RESTORE, LMOVEM and XIDMPRECORD.
 pub const REDIS_8_10_VERSION: u32 = 17;
+/// The first one in which nodes report full disks, and leaders refuse writes for them.
+pub const FULL_DISK_VERSION: u32 = 17;
+/// The first one in which leaders count the copies of their entries, and the table can have `min-replicas-to-write`.
+pub const COPIES_VERSION: u32 = 17;
 
 /// For the tables of operations and commands, which do not compile with another number.
 pub(crate) const fn known(version: u32) -> u32 {

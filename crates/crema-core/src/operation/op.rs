@@ -290,6 +290,21 @@ impl<'a> Op<'a> {
         Some((key, at.min(MAX_VALUE_BYTES as u64) as usize))
     }
 
+    /// Whether it can add data, so that a full disk refuses it. Redis refuses the same commands when its memory is full.
+    /// The operations of a script are checked one by one.
+    pub fn adds_data(&self) -> bool {
+        use Op::*;
+        match self {
+            Set(_) | IncrBy(_) | IncrByFloat(_) | Append(_) | CompareAndSet(_) | SetRange(_) | Acquire(_) => true,
+            Throttle(_) | Copy(_) | SetBit(_) | BitOp(_) | SetField(_) | SetAbsent(_) | PfAdd(_) | PfMerge(_) => true,
+            Restore(_) | AddFloat(_) | IncrEx(_) | SetIf(_) => true,
+            WriteCollections(write) => write.adds_data(),
+            // A smaller upload may be a long DEL.
+            UploadChunk(chunk) => !chunk.bytes.is_empty() && chunk.total > crate::limits::PLAIN_REQUEST_BYTES as u64,
+            _ => false,
+        }
+    }
+
     /// Whether it can take as long as thousands of others.
     pub(crate) fn is_slow(&self) -> bool {
         match self.scope() {

@@ -4,6 +4,7 @@
 //!   request:  1 | code | count | growth | has messages | length | operation | operation | ...
 //! ```
 
+use super::script::Refuse;
 use super::state::{Budget, State};
 use super::{Op, Scope};
 use crate::error::{CodecError, OpError};
@@ -95,14 +96,27 @@ impl<'a> Run<'a> {
         Run { count: self.count - commands, ops: &self.ops[bytes..], ..self }
     }
 
-    /// Each operation with its encoding. It is `None` unless it is plain and well-formed.
+    /// The request in which each command that `is_refused` gets only `error`. The other commands stay.
+    pub fn refusing(self, error: OpError, is_refused: impl Fn(&Op<'_>) -> bool) -> Bytes {
+        let mut ops = Vec::new();
+        for (op, encoded) in self.commands() {
+            match op.filter(&is_refused).and_then(|op| op.slot()) {
+                Some(slot) => Op::from(Refuse { slot, error }).encode(&mut ops),
+                None => ops.extend_from_slice(encoded),
+            }
+        }
+        Run { ops: &ops, ..self }.request()
+    }
+
+    /// Each operation with its encoding. It is `None` unless it is well-formed, and plain or a [`Refuse`].
     #[inline]
     pub fn commands(self) -> impl Iterator<Item = (Option<Op<'a>>, &'a [u8])> {
         let mut rest = self.ops;
         (0..self.count).map(move |_| {
             let start = rest;
             let op = Op::decode(&mut rest).inspect_err(|_| rest = &[]).ok();
-            (op.filter(|op| op.is_plain() && op.check().is_ok()), &start[..start.len() - rest.len()])
+            let is_valid = |op: &Op<'_>| (op.is_plain() || matches!(op, Op::Refuse(_))) && op.check().is_ok();
+            (op.filter(is_valid), &start[..start.len() - rest.len()])
         })
     }
 

@@ -95,8 +95,8 @@ pub struct ScriptEffects<'a> {
     pub reply: &'a [u8],
 }
 
-/// Replaces a whole request that a job has not executed. It uses the request's number in its session, so that no copy of
-/// the request executes later.
+/// Replaces a request, or a command of a run, that its leader does not execute. It uses the request's number in its
+/// session, so that no copy of the request executes later.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Refuse {
     /// Any slot of the shard.

@@ -99,7 +99,7 @@ impl WriteSet {
             return self.refuse(Reply::Error(OpError::TooLong));
         }
         let range = self.own_shard().range();
-        self.as_command(|| match self.reach.get() {
+        let reply = self.as_command(|| match self.reach.get() {
             Reach::OwnShard if !op.belongs_to(self.own_shard().overlay.base()) => {
                 Reply::Error(self.own_shard().wrong_slot())
             }
@@ -107,14 +107,16 @@ impl WriteSet {
             _ if op.lies_within(range) => self.execute_here(OWN_SHARD, op),
             Reach::UntilOtherShard => self.leave_shard(),
             Reach::All => self.execute_one(op),
-        })
+        });
+        self.check_disks(&[op]).unwrap_or(reply)
     }
 
     /// As [`WriteSet::execute`] for each. Operations for other nodes travel together. After a limit, replies are missing.
     pub fn execute_each(&self, ops: &[Op<'_>]) -> Vec<Reply> {
         if self.reach.get() == Reach::All && ops.iter().all(|op| op.check().is_ok()) {
             ops.first().inspect(|op| self.report_progress(op));
-            return self.as_command(|| self.execute_all(ops));
+            let replies = self.as_command(|| self.execute_all(ops));
+            return self.check_disks(ops).map_or(replies, |error| vec![error]);
         }
         let mut bytes = 0;
         let counted = |op: &Op<'_>| {
@@ -122,6 +124,12 @@ impl WriteSet {
             self.count_reply(&reply, &mut bytes).then_some(reply)
         };
         ops.iter().map_while(counted).collect()
+    }
+
+    /// Ends the script if it has added data, and has locked a shard with full disks. An operation locks its shards.
+    fn check_disks(&self, executed: &[Op<'_>]) -> Option<Reply> {
+        let is_full = self.members.borrow().all.iter().any(|member| member.locked.reserve.is_disk_full);
+        (is_full && executed.iter().any(Op::adds_data)).then(|| self.refuse(Reply::Error(OpError::DiskFull)))
     }
 
     /// Ends the script because of a limit. Its request changes nothing, and gets this error, which is also returned.
@@ -414,7 +422,7 @@ impl WriteSet {
         ops.all(|op| {
             if op.depends_on_waiters()
                 || !op.belongs_to(self.own_shard().overlay.base())
-                || matches!(op, Op::UploadChunk(_) | Op::Uploaded(_))
+                || matches!(op, Op::UploadChunk(_) | Op::Uploaded(_) | Op::Refuse(_))
                 || budget.check_work().is_err()
             {
                 return false;

@@ -226,8 +226,12 @@ pub struct WriteCollections<'a>(#[serde(borrow)] pub(crate) Command<'a>);
 impl<'a> WriteCollections<'a> {
     /// See [`crate::StateMachine::extra_growth`]. An index stores an element a second time.
     pub(crate) fn extra_growth(&self) -> u64 {
-        let adds = self.0.cmd.row().is_some_and(|row| row.has(DENYOOM));
-        if adds { self.0.args.iter().map(|arg| (arg.len() + GROWTH_BYTES_PER_ARGUMENT) as u64).sum() } else { 0 }
+        let bytes = self.0.args.iter().map(|arg| (arg.len() + GROWTH_BYTES_PER_ARGUMENT) as u64);
+        if self.adds_data() { bytes.sum() } else { 0 }
+    }
+
+    pub(crate) fn adds_data(&self) -> bool {
+        self.0.cmd.row().is_some_and(|row| row.has(DENYOOM))
     }
 
     pub(crate) fn write(&self, state: &mut State<'_>, budget: &mut Budget) -> Result<Reply, OpError> {

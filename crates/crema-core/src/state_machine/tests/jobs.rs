@@ -97,7 +97,7 @@ impl Rig {
             LogTime(T + ms),
             0,
             requests.into_iter().map(request).collect(),
-            Reserve { headroom, ceiling: 20_000 },
+            Reserve { headroom, ceiling: 20_000, ..Reserve::default() },
         )
     }
 
@@ -309,7 +309,7 @@ fn the_keys_of_an_uploaded_script_take_the_place_of_its_chunks() {
         r.next(&crate::encode_set_limits(LogTime(T), MemoryLimits { max_bytes: r.m.used(), policy }));
         let ops = Uploaded { may_have_scripts: true, id }.request();
         let requests = vec![JobRequest { tag: tag(r.session, r.seq + 1, r.seq), ops, refusal: None }];
-        let job = r.m.job(LogTime(T), 0, requests, Reserve { headroom, ceiling });
+        let job = r.m.job(LogTime(T), 0, requests, Reserve { headroom, ceiling, ..Reserve::default() });
         let result = job.run(&mut Lines, Rc::new(OnlyOwnShard));
         if result.needs_bytes > 0 { Err(result.needs_bytes) } else { Ok(r.commit(&result)) }
     };
@@ -370,7 +370,8 @@ fn the_writes_of_a_script_count_as_scratch_memory_while_their_replies_are_guesse
     let (stamp, limits) = (LogTime(T), MemoryLimits { max_bytes: 16 << 20, policy: LimitPolicy::Evict });
     own.next(&encode_set_limits(stamp, limits));
     other.run(0, &[plain("setrange old 5000000 x")]);
-    let (position, used, reserve) = (other.m.position(), other.m.used(), Reserve { headroom: 64 << 20, ceiling: 0 });
+    let (position, used, reserve) =
+        (other.m.position(), other.m.used(), Reserve { headroom: 64 << 20, ..Reserve::default() });
     let locked = LockedShard { position, range: crate::slots_of(DB), stamp, wall_offset: 0, used, limits, reserve };
     let others = vec![Opened::Locked(crate::ShardId(1), locked, Default::default(), None)];
 
