@@ -44,8 +44,11 @@ pub struct HostConfig {
     pub read_mode: ReadMode,
     /// About how many bytes one chunk of a snapshot or checkpoint holds.
     pub snapshot_chunk_bytes: usize,
-    /// Bytes of log on disk, over all groups, before checkpoints are written; `None` where logs are in memory.
+    /// Most bytes of log on disk, over all groups, before checkpoints are written; `None` where logs are in memory.
     pub checkpoint_log_bytes: Option<u64>,
+    /// So many voters beside the leader stay during planned stops: 0 or 1. `None` means 1 for groups with disks and
+    /// three or more replicas. The table can override it.
+    pub min_replicas_to_write: Option<u64>,
     /// Limits of memory.
     pub memory: MemoryOptions,
     /// When voters change without an operator. Configure all nodes alike.
@@ -76,6 +79,7 @@ impl HostConfig {
             read_mode: ReadMode::Lease,
             snapshot_chunk_bytes: 256,
             checkpoint_log_bytes: None,
+            min_replicas_to_write: None,
             memory: MemoryOptions::default(),
             auto_voters: AutoVoters::default(),
             least_lent_work: None,

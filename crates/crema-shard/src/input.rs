@@ -121,6 +121,17 @@ pub enum Input {
     Waited(u32),
     /// The shard that has filled an apply thread in the last second, while another thread had room.
     FullShard(Option<ShardId>),
+    /// The free space of the data directory has changed.
+    DiskSpace(crate::DiskSpace),
+    /// The disk had no room for a [`crate::CheckpointWrite`], so its file is deleted. Its later parts are ignored.
+    CheckpointDropped {
+        /// The group.
+        shard: ShardId,
+        /// The replica.
+        replica: ReplicaId,
+        /// The file.
+        file: u64,
+    },
 }
 
 /// What the caller of a backup wants.

@@ -32,6 +32,7 @@ pub mod cluster;
 mod config;
 mod context;
 mod control;
+mod disk_room;
 pub mod effect;
 pub mod group;
 pub mod histogram;
@@ -57,9 +58,11 @@ pub mod timing;
 mod txn;
 pub mod view;
 
+pub use attendance::default_min_replicas_to_write;
 pub use client_memory::{Account, ClientMemory, Grant, Unread};
 pub use cluster::table::{MetaState, NodeRecord, ShardPlacement};
 pub use config::{AutoVoters, HostConfig};
+pub use disk_room::{DiskRoom, DiskSpace};
 pub use effect::{
     BackupEvent, BadFrame, CheckpointWrite, ClientResult, Completion, Content, Delivery, Destination, Effects,
     LedShard, LogWrite, Note, PersistBatch, Refusal, Requester, Send, ShardRequest,

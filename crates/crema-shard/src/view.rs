@@ -55,6 +55,8 @@ pub struct RoutingView {
     pub not_ready: Option<String>,
     /// Whether two other nodes reach each other only through this one.
     pub is_only_relay: bool,
+    /// Whether any node that answers has a full disk.
+    pub has_full_disk: bool,
     /// The processes that this node reaches through a relay.
     pub relayed: BTreeMap<NodeId, Process>,
 }
@@ -163,6 +165,8 @@ pub struct ShardRoute {
     pub replicas: Vec<(NodeId, ReplicaId, Standing)>,
     /// Why the shard has no leader, once that lasts longer than an election.
     pub down: Option<Down>,
+    /// If the disks of its majority are full, how full they are.
+    pub disk_room: crate::DiskRoom,
 }
 
 /// A node as this node sees it.

@@ -2,6 +2,7 @@
 
 use super::changes::Changes;
 use super::channels::{Channels, all_nodes, answer};
+use super::copies::CopyWaits;
 use super::gateway::Gateway;
 use crate::context::Context;
 use crate::effect::{Content, Delivery, ShardRequest};
@@ -26,6 +27,7 @@ pub(crate) struct Messages {
     /// They wait for the next poll.
     delayed: VecDeque<NodeMessage>,
     changes: Changes,
+    pub(super) copies: CopyWaits,
     /// The connection that answers each [`Call`]. A node without a Redis listener has none.
     agent: Option<ConnId>,
     /// The nodes that may send invalidations for clients of this one.
@@ -105,6 +107,7 @@ impl Messages {
                 let publisher = Publisher::Client(request.conn, request.token, request.deadline);
                 return self.channels.publish(publisher, request.ops);
             }
+            Ok(NodeRequest::AwaitCopies(copies)) => return self.copies.begin(cx, &request, copies, now),
             Ok(NodeRequest::Attend) => return self.agent = Some(request.conn),
             Ok(NodeRequest::Return { ticket, outcome }) => {
                 let outcome = decode_outcome(&request.ops.slice_ref(outcome)).ok();
@@ -211,6 +214,7 @@ impl Messages {
 
     pub(super) fn connection_closed(&mut self, cx: &mut Context, conn: ConnId) {
         self.changes.connection_closed(conn);
+        self.copies.connection_closed(conn);
         self.channels.connection_closed(conn);
         self.pubsub.connection_closed(conn, &mut cx.out.deliveries);
         self.delayed.retain(|request| !matches!(request, NodeMessage::OfClient(request) if request.conn == conn));

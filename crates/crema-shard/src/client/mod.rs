@@ -11,6 +11,7 @@ mod blocking;
 mod changes;
 mod channels;
 mod coordinators;
+pub(crate) mod copies;
 pub(crate) mod gateway;
 mod messages;
 mod partners;
@@ -32,7 +33,7 @@ use crema_core::operation::blocking::Block;
 use crema_core::operation::cross_shard::CrossShard;
 use crema_core::operation::large::Uploaded;
 use crema_core::version::LARGE_VERSION;
-use crema_core::{LogIndex, NodeId, Now, OpsRef, Outcome, Reply, ShardId, Term};
+use crema_core::{LogIndex, NodeId, Now, OpError, OpsRef, Outcome, Reply, ShardId, Term};
 
 use blocking::{At, CrossShardWaits, Waits};
 use gateway::{Chains, Gateway};
@@ -112,6 +113,7 @@ impl Clients {
         self.waits.signal(caller, signal, now.mono);
         self.with_cross_shard_waits(cx, now, |waits, at| waits.signal(caller, signal, at));
         self.send_for_waits(cx);
+        self.messages.copies.signal(cx, (conn, token), signal);
     }
 
     // ---- requests ----------------------------------------------------------------------------------------------
@@ -189,6 +191,10 @@ impl Clients {
                 cx.out.host.results.push(ShardResult::new(request.id(), ClientResult::NotApplied(refusal)));
             }
             None => match request.level {
+                _ if request.write && cx.lacks_disk_for(request.to.receiver(), &request.ops, self.dispatcher.map()) => {
+                    let error = ClientResult::Reply(Reply::Error(OpError::DiskFull));
+                    cx.out.host.results.push(ShardResult::new(request.id(), error));
+                }
                 _ if request.write => self.submit_write(cx, request, now),
                 ReadLevel::Linearizable => self.gateway.submit(request, &mut cx.out.host.results),
                 level => self.submit_relaxed(cx, request, level, now),
@@ -301,6 +307,7 @@ impl Clients {
     pub(crate) fn begin_poll(&mut self, cx: &mut Context, now: Now) {
         self.messages_first = !self.messages_first;
         self.messages.take_delayed(cx, &self.gateway, now);
+        self.messages.copies.advance(cx, now);
     }
 
     /// Adds the requests that may leave now to those of the context.
@@ -348,31 +355,25 @@ impl Clients {
         id: u64,
         answer: Answer,
     ) -> Option<(Option<NodeId>, Term)> {
-        match id & KIND_INDEX == KIND_INDEX {
-            true => self.take_index(cx, shard, id, answer),
-            false => self.gateway.answer(shard, id, answer, now.mono, &mut cx.out.host.results),
+        if id & KIND_INDEX != KIND_INDEX {
+            return self.gateway.answer(shard, id, answer, now.mono, &mut cx.out.host.results);
         }
+        match id & copies::KIND_COPIES == copies::KIND_COPIES {
+            true => self.messages.copies.take_answer(cx, shard, id, &answer, now),
+            false => self.take_index(cx, shard, id, &answer),
+        }
+        if let Answer::NotLeader { leader, term } = answer { Some((leader, term)) } else { None }
     }
 
-    /// Takes the answer to a round. Returns what a refusal says about the leader.
-    fn take_index(
-        &mut self,
-        cx: &mut Context,
-        shard: ShardId,
-        mark: u64,
-        answer: Answer,
-    ) -> Option<(Option<NodeId>, Term)> {
+    /// Takes the answer to a round.
+    fn take_index(&mut self, cx: &mut Context, shard: ShardId, mark: u64, answer: &Answer) {
         let mut due = Due::default();
         let index = match answer {
-            Answer::Outcome(Outcome::Reply(Reply::Int(index))) => Some(LogIndex(index as u64)),
+            Answer::Outcome(Outcome::Reply(Reply::Int(index))) => Some(LogIndex(*index as u64)),
             _ => None,
         };
         self.followers.answered(shard, mark, index, &mut due);
         self.settle_relaxed(cx, due);
-        match answer {
-            Answer::NotLeader { leader, term } => Some((leader, term)),
-            _ => None,
-        }
     }
 
     /// Takes a request for this node, such as PUBLISH, of another node's client.
@@ -429,7 +430,7 @@ impl Clients {
     }
 
     pub(crate) fn next_due(&self) -> Option<crema_core::MonoTime> {
-        self.gateway.next_due()
+        self.gateway.next_due().into_iter().chain(self.messages.copies.next_due()).min()
     }
 
     // ---- figures -----------------------------------------------------------------------------------------------

@@ -105,7 +105,8 @@ impl Clients {
         let is_recreated = |shard: &ShardId| {
             cx.state.as_ref().is_some_and(|before| state.recreated(*shard) != before.recreated(*shard))
         };
-        for shard in state.groups().filter(is_recreated) {
+        for shard in Vec::from_iter(state.groups().filter(is_recreated)) {
+            self.messages.copies.recreated(cx, shard);
             self.gateway.recreated(shard, &mut cx.out.host.results);
         }
         if state.cluster_version >= LARGE_VERSION {

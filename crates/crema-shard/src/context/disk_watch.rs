@@ -51,6 +51,11 @@ impl DiskWatch {
         self.longest[1] = self.longest[1].max(self.present_wait());
     }
 
+    /// Call this after a tick. A write that waits for room is not stuck.
+    pub(crate) fn forget_oldest_write(&mut self) {
+        self.oldest = None;
+    }
+
     pub(crate) fn reported(&mut self, node: NodeId, wait: Duration, until: MonoTime) {
         self.others.insert(node, (wait, until));
     }

@@ -4,6 +4,7 @@
 
 mod delays;
 mod disk_watch;
+mod full_disks;
 mod leaders;
 mod majority;
 

@@ -2,8 +2,10 @@
 
 use crate::cluster::table::MetaState;
 use crate::context::Context;
+use crate::disk_room::DiskRoom;
 use crate::members::Member;
 use crate::replica::Replica;
+use crema_core::version::FULL_DISK_VERSION;
 use crema_core::{Incarnation, NodeId, Now, ReplicaId, ShardId};
 use std::time::Duration;
 
@@ -23,13 +25,13 @@ impl Balance {
     }
 
     /// Transfers leaderships to the nodes that should have them: a few at a time, or all from a node that
-    /// drains, has a slow disk, or has an outdated table.
+    /// drains, has a slow or full disk, or has an outdated table.
     pub(super) fn tick(&mut self, cx: &mut Context, is_outdated: bool, now: Now) -> bool {
         let Some(state) = cx.state.clone() else { return false };
         let due = now.mono >= self.next_balance;
         // If our replica is about to leave, the move waits for another leader.
         let unwanted = |s: &ShardId| state.leaving(*s).iter().any(|r| r.node == cx.config.node);
-        let urgent = cx.draining || cx.disks.is_slow() || is_outdated;
+        let urgent = cx.draining || cx.disks.is_slow() || own_room(cx).is_full() || is_outdated;
         // A merge waits until both shards have the same leader.
         let merges = |shard: ShardId| state.shape.merge.is_some_and(|pair| pair.contains(&shard));
         if !due && !urgent && state.shape.merge.is_none() && !state.groups().any(|s| unwanted(&s)) {
@@ -91,13 +93,25 @@ impl Balance {
             let Some(p) = cx.links.peer(node) else { return false };
             let settled =
                 p.live_since.is_some_and(|t| urgent || now.mono.since(t) >= SETTLED && p.epoch >= state.epoch);
-            settled && p.process.incarnation == incarnation && (leaves || cx.disks.allows(node))
+            settled && p.process.incarnation == incarnation && (leaves || has_good_disk(cx, node))
         };
         let Some(replica) = cx.replicas.get(shard) else { return Vec::new() };
         let voters = state.replicas(shard).iter().filter(|r| replica.members().is_voter(r.id));
         let usable = voters.filter(|r| usable(r.node, r.incarnation));
         let mut better: Vec<&Member> = usable.take_while(|r| r.node != cx.config.node).collect();
-        better.sort_by_key(|r| !cx.disks.allows(r.node));
+        better.sort_by_key(|r| !has_good_disk(cx, r.node));
         better.into_iter().map(|r| r.id).collect()
     }
+}
+
+/// Whether the disk of `node` is good enough to take a leadership from this node. An election needs room for votes, so
+/// leaders stay if all disks are equally full.
+fn has_good_disk(cx: &Context, node: NodeId) -> bool {
+    let (own, room) = (own_room(cx), cx.replicas.disk_space().rooms.of(node));
+    cx.disks.allows(node) && if own.is_full() { room < own } else { !room.is_full() }
+}
+
+/// It counts only if the other nodes know it. Otherwise they would give the leaderships back.
+fn own_room(cx: &Context) -> DiskRoom {
+    if cx.has_version(FULL_DISK_VERSION) { cx.replicas.disk_space().own } else { DiskRoom::Enough }
 }

@@ -78,7 +78,9 @@ impl Shaping {
         if state.shape.split.is_some() && state.shape.goal == Goal::Rules {
             self.splitting_at = Some(now.mono);
         }
-        if state.shape.changing().is_some() || state.shape.goal == Goal::Stay {
+        // Each change needs checkpoints.
+        let lacks_room = cx.replicas.disk_space().rooms.is_any_full();
+        if state.shape.changing().is_some() || state.shape.goal == Goal::Stay || lacks_room {
             return false;
         }
         let is_recent = |(epoch, at), period| epoch == state.epoch && now.mono.since(at) < period;

@@ -7,6 +7,7 @@ use crate::context::Context;
 use crate::effect::Note;
 use crate::members::Member;
 use crate::message::Control;
+use crate::message::shared::Setting;
 use crate::replica::Replica;
 use crema_core::version::DEMOTE_VERSION;
 use crema_core::{Incarnation, NodeId, Process, ShardId};
@@ -69,8 +70,10 @@ impl Stops {
         let stops = |(node, record): (&NodeId, &NodeRecord)| {
             record.approved && (record.draining || self.leaves(cx, state, *node))
         };
+        let min_replicas = state.shared.number(Setting::MinReplicas).or(cx.config.min_replicas_to_write);
+        let has_disk = cx.config.checkpoint_log_bytes.is_some();
         let attendance = match state.nodes.iter().any(stops) {
-            true => state.nodes.iter().map(presence).collect(),
+            true => Attendance::new(state.nodes.iter().map(presence), min_replicas, has_disk),
             false => Attendance::default(),
         };
         cx.replicas.set_attendance(attendance, &mut cx.out);

@@ -181,7 +181,7 @@ impl BackupSource {
         if self.backup().is_none() {
             return may;
         }
-        let learner_waits = may.snapshot && raft.raw.store().is_wanted_by(|_| true);
+        let learner_waits = may.snapshot && sender.is_awaited(raft, now);
         let Some(source) = &mut self.0 else { return may };
         source.delayed_ticks += u32::from(learner_waits);
         let has_delayed_too_long = raft.timing.tick * source.delayed_ticks > MAX_DELAY;

@@ -1,16 +1,18 @@
 //! A replica's writes to disk: log and checkpoints.
 //!
 //! ```text
-//!   log beyond the limit --start--> pieces, a few at a time --file durable--> record names it, log before it is deleted
+//!   a checkpoint is due ---start--> pieces, a few at a time --file durable--> record names it, log before it is deleted
 //!   snapshot from a leader -------> pieces, acknowledged once written ------> durable: it may be installed
 //! ```
 
+use super::checkpoint_rule::CheckpointRule;
 use super::durable::{GroupRecord, Recovered, Start};
 use super::log_store::BOOTSTRAP_INDEX;
 use super::machine::Machine;
 use super::raft_node::RaftNode;
 use super::state::AppliedState;
 use super::transfer::Point;
+use crate::disk_room::DiskRoom;
 use crate::effect::{CheckpointWrite, Effects, LogWrite};
 use bytes::Bytes;
 use crema_core::log::snapshot::SnapshotStep;
@@ -22,8 +24,10 @@ use raft::eraftpb::{Entry, HardState};
 const WINDOW: u32 = 4;
 /// After so many ticks without a commit, a leader assumes that it lacks a majority.
 const STALLED_TICKS: u32 = 10;
-/// A backup may delay a checkpoint until the log is so many times as large as at other checkpoints.
-const OVERDUE_FACTOR: u64 = 8;
+/// After a checkpoint has found no room, the next one waits for so many ticks.
+const RETRY_TICKS: u32 = 20;
+/// A checkpoint is delayed if it has been due for so many ticks.
+const DELAYED_TICKS: u32 = 10;
 /// A log of this size needs a checkpoint at once.
 const DUE: u64 = u64::MAX / 2;
 
@@ -35,6 +39,10 @@ struct Checkpoint {
     written: u32,
     whole: bool,
     bytes: u64,
+    /// The memory of its state. The file has about as many bytes, or fewer.
+    state_bytes: u64,
+    /// The log that it replaces.
+    log_bytes: u64,
     meta_rest: Bytes,
     head: Option<Bytes>,
 }
@@ -45,12 +53,15 @@ pub struct Disk(Option<Files>);
 
 #[derive(Debug, Default)]
 struct Files {
-    limit: u64,
-    /// Bytes of log since the last checkpoint, and its size.
-    log_bytes: u64,
-    state_bytes: u64,
+    rule: CheckpointRule,
     files: u64,
     checkpoint: Option<Checkpoint>,
+    /// Until the next checkpoint may begin.
+    pause_ticks: u32,
+    /// Since the next checkpoint is due.
+    due_ticks: u32,
+    /// The last file has begun, and the record does not name it.
+    has_open_file: bool,
     /// The commit index at the last tick, and for how many ticks further entries have waited for it to move.
     committed: u64,
     stalled_ticks: u32,
@@ -83,15 +94,46 @@ impl Files {
 }
 
 impl Disk {
-    /// A checkpoint is due after `limit` bytes of log, or the size of the last one if larger.
+    /// See [`super::GroupInit::checkpoint_log_bytes`].
     pub(super) fn new(limit: Option<u64>) -> Disk {
-        Disk(limit.map(|limit| Files { limit, ..Files::default() }))
+        Disk(limit.map(|limit| Files { rule: CheckpointRule { limit, ..Default::default() }, ..Files::default() }))
+    }
+
+    /// The number of shards has changed.
+    pub(crate) fn set_limit(&mut self, limit: u64) {
+        self.0.iter_mut().for_each(|disk| disk.rule.limit = limit);
+    }
+
+    /// Of the node's disk.
+    pub(crate) fn set_room(&mut self, room: DiskRoom) {
+        self.0.iter_mut().for_each(|disk| disk.rule.room = room);
+    }
+
+    /// Call this with each tick. It keeps the size of the state, because another thread may have the machine later.
+    pub(super) fn tick(&mut self, state: &AppliedState) {
+        if let Some(disk) = &mut self.0 {
+            disk.rule.measure(state.machine.data().map_or(0, |data| data.bytes()));
+            disk.pause_ticks = disk.pause_ticks.saturating_sub(1);
+            let is_due = disk.rule.is_due() && disk.checkpoint.is_none();
+            disk.due_ticks = if is_due { disk.due_ticks.saturating_add(1) } else { 0 };
+        }
+    }
+
+    /// The memory of its state at the last tick. It is the estimate for the next checkpoint.
+    pub(crate) fn state_bytes(&self) -> u64 {
+        self.0.as_ref().map_or(0, |disk| disk.rule.state)
+    }
+
+    /// The bytes that its running checkpoint has written, and about how many will follow.
+    pub(crate) fn checkpoint_progress(&self) -> Option<(u64, u64)> {
+        let Checkpoint { bytes, state_bytes, whole, .. } = *self.0.as_ref()?.checkpoint.as_ref()?;
+        Some((bytes, if whole { 0 } else { state_bytes.saturating_sub(bytes) }))
     }
 
     /// For a replica that re-creates its group at this index.
     pub(super) fn begin_at(&mut self, index: u64) {
         if let Some(disk) = &mut self.0 {
-            (disk.log_bytes, disk.members_at, disk.begins) = (DUE, Some(index), true);
+            (disk.rule.log, disk.members_at, disk.begins) = (DUE, Some(index), true);
         }
     }
 
@@ -106,7 +148,7 @@ impl Disk {
     ) {
         let Some(disk) = &mut self.0 else { return };
         let (replica, compact_to) = (raft.id, Some(point.index));
-        (disk.start, disk.parent, disk.log_bytes) = (point.index, Some(parent), DUE);
+        (disk.start, disk.parent, disk.rule.log) = (point.index, Some(parent), DUE);
         let record = Some(GroupRecord { shard: raft.shard, id: replica, start: Start::Born(point, parent) }.encode());
         out.host.writes.push(LogWrite {
             replica,
@@ -122,20 +164,21 @@ impl Disk {
         if let Some(disk) = &mut self.0 {
             (disk.start, disk.recovered_commit) = (stored.record.begins_at().index, stored.commit);
             disk.parent = if let Start::Born(_, parent) = stored.record.start { Some(parent) } else { None };
-            disk.state_bytes = state.machine.data().map_or(0, |data| data.bytes());
+            disk.rule.file = state.machine.data().map_or(0, |data| data.bytes());
+            disk.rule.measure(disk.rule.file);
         }
     }
 
     /// These entries are in the log since the last checkpoint.
     pub(crate) fn count_entries(&mut self, entries: &[Entry]) {
         if let Some(disk) = &mut self.0 {
-            disk.log_bytes += entries.iter().map(|e| (e.data.len() + 64) as u64).sum::<u64>();
+            disk.rule.log += entries.iter().map(|e| (e.data.len() + 64) as u64).sum::<u64>();
         }
     }
 
     /// The next tick begins a checkpoint.
     pub(crate) fn owe_checkpoint(&mut self) {
-        self.0.iter_mut().for_each(|disk| disk.log_bytes = disk.log_bytes.max(DUE));
+        self.0.iter_mut().for_each(|disk| disk.rule.log = disk.rule.log.max(DUE));
     }
 
     /// The same, but it waits for a backup.
@@ -145,8 +188,24 @@ impl Disk {
 
     pub(super) fn next_file(&mut self) -> Option<u64> {
         let disk = self.0.as_mut()?;
-        disk.files += 1;
+        (disk.files, disk.has_open_file) = (disk.files + 1, true);
         Some(disk.files)
+    }
+
+    /// Call this while no snapshot arrives. An empty file replaces one that will never be finished, to free its room.
+    pub(super) fn drop_abandoned_file(&mut self, raft: &RaftNode, out: &mut Effects) {
+        let Some(disk) = self.0.as_mut().filter(|disk| disk.has_open_file && disk.checkpoint.is_none()) else { return };
+        (disk.files, disk.has_open_file) = (disk.files + 1, false);
+        let (shard, replica, file) = (raft.shard, raft.id, disk.files);
+        out.checkpoints.push(CheckpointWrite {
+            shard,
+            replica,
+            file,
+            index: 0,
+            seq: 0,
+            chunk: Bytes::new(),
+            last: false,
+        });
     }
 
     pub(super) fn has_work(&self) -> bool {
@@ -219,8 +278,8 @@ impl Disk {
         let Some(disk) = &mut self.0 else { return };
         let record = installed.map(|index| {
             let start = Start::At(Point { index, term, members: members.clone() });
-            (disk.log_bytes, disk.start, disk.parent) = (0, index, None);
-            disk.checkpoint = None;
+            (disk.rule.log, disk.rule.peak, disk.start, disk.parent) = (0, 0, index, None);
+            (disk.checkpoint, disk.has_open_file) = (None, false);
             GroupRecord { shard: raft.shard, id: raft.id, start }.encode()
         });
         out.host.writes.push(LogWrite {
@@ -281,20 +340,34 @@ impl Disk {
 
     /// Whether a split or a recovery needs a checkpoint of it.
     pub fn owes_checkpoint(&self) -> bool {
-        self.0.as_ref().is_some_and(|disk| disk.log_bytes >= DUE)
+        self.0.as_ref().is_some_and(|disk| disk.rule.log >= DUE)
     }
 
     pub(super) fn is_checkpoint_overdue(&self) -> bool {
-        self.0.as_ref().is_some_and(|disk| disk.log_bytes / OVERDUE_FACTOR > disk.limit.max(disk.state_bytes))
-            && !self.checkpoints()
+        self.0.as_ref().is_some_and(|disk| disk.rule.is_overdue()) && !self.checkpoints()
     }
 
-    /// Begins a checkpoint if the log exceeds the limit and the size of the last one.
+    /// Whether a checkpoint should begin. That needs a tick, so the replica must not sleep.
+    pub(crate) fn is_checkpoint_due(&self) -> bool {
+        self.0.as_ref().is_some_and(|disk| disk.rule.is_due()) && !self.checkpoints()
+    }
+
+    pub(crate) fn is_checkpoint_delayed(&self) -> bool {
+        self.0.as_ref().is_some_and(|disk| disk.due_ticks >= DELAYED_TICKS) && !self.checkpoints()
+    }
+
+    /// Whether this leader's entries have waited too long for a majority.
+    pub(super) fn commits_stall(&self) -> bool {
+        self.0.as_ref().is_some_and(|disk| disk.stalled_ticks >= STALLED_TICKS)
+    }
+
+    /// Begins a checkpoint if one is due or wanted.
     pub(super) fn begin_due_checkpoint(&mut self, raft: &RaftNode, state: &mut AppliedState, out: &mut Effects) {
-        let Some(disk) = self.0.as_mut().filter(|disk| disk.checkpoint.is_none()) else { return };
+        let Some(disk) = self.0.as_mut().filter(|disk| disk.checkpoint.is_none() && disk.pause_ticks == 0) else {
+            return;
+        };
         let is_skipped = planted(Mutant::ParentCutEarly) && disk.parent.is_some();
-        let is_due = disk.log_bytes > disk.limit.max(disk.state_bytes)
-            || std::mem::take(&mut disk.is_wanted) && state.applied().0 > disk.start;
+        let is_due = disk.rule.is_due() || std::mem::take(&mut disk.is_wanted) && state.applied().0 > disk.start;
         if !is_due || state.has_no_state() || is_skipped {
             return;
         }
@@ -302,13 +375,15 @@ impl Disk {
         let Ok(term) = raft.raw.raft.raft_log.term(index) else { return };
         let Some((head, meta_rest)) = state.machine.begin_snapshot() else { return };
         tracing::debug!(shard = %raft.shard, index, "writing a checkpoint");
-        disk.files += 1;
+        (disk.files, disk.has_open_file) = (disk.files + 1, true);
         let (file, point) = (disk.files, Point { index, term, members: raft.members.clone() });
         if planted(Mutant::CutBeforeState) {
             out.host.writes.push(start_at(raft.shard, raft.id, point.clone()));
         }
+        let ((made, written, whole, bytes), state_bytes, log_bytes) =
+            (Default::default(), disk.rule.state, disk.rule.log);
         disk.checkpoint =
-            Some(Checkpoint { file, point, made: 0, written: 0, whole: false, bytes: 0, meta_rest, head });
+            Some(Checkpoint { file, point, made, written, whole, bytes, state_bytes, log_bytes, meta_rest, head });
     }
 
     /// A snapshot cannot begin during a checkpoint. So the checkpoint stops if commits wait while a voter awaits one.
@@ -380,15 +455,25 @@ impl Disk {
             return;
         }
         let Some(c) = disk.checkpoint.take() else { return };
+        disk.rule.peak = c.state_bytes;
+        let later_log = Some(disk.rule.log.saturating_sub(c.log_bytes)).filter(|bytes| *bytes < DUE / 2);
         self.stands_on(raft, c.point, c.bytes, out);
+        self.0.iter_mut().for_each(|disk| disk.rule.log = later_log.unwrap_or(0));
+    }
+
+    /// The disk had no room for this file.
+    pub(super) fn file_dropped(&mut self, state: &mut AppliedState, file: u64) {
+        if let Some(disk) = self.0.as_mut().filter(|disk| disk.checkpoint.as_ref().is_some_and(|c| c.file == file)) {
+            disk.pause_ticks = RETRY_TICKS;
+            self.stop_checkpoint(state);
+        }
     }
 
     /// The state at `point` is durable.
     pub(super) fn stands_on(&mut self, raft: &RaftNode, point: Point, bytes: u64, out: &mut Effects) {
         let Some(disk) = &mut self.0 else { return };
-        (disk.state_bytes, disk.start, disk.parent) = (bytes, point.index, None);
-        // The log written in the meantime is small and not counted.
-        disk.log_bytes = 0;
+        (disk.rule.file, disk.start, disk.parent) = (bytes, point.index, None);
+        (disk.rule.log, disk.has_open_file) = (0, false);
         if disk.begins {
             out.host.members_written.push((raft.shard, point.index));
         }

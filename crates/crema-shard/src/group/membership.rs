@@ -52,7 +52,9 @@ impl Membership {
         let is_allowed = |step: &ConfStep| !only_demotes || step.change == ConfChangeKind::Leave;
         raft.members.next_step(wanted, *epoch, raft.id, caught_up, alive).filter(is_allowed).or_else(|| {
             let may_demote = raft.version.at_least(DEMOTE_VERSION) && !planted(Mutant::StopKeepsVote);
-            let change = attendance.demotion(&raft.members, raft.id).filter(|_| may_demote)?;
+            // The table learns of a child after its birth.
+            let replicas = if wanted.is_empty() { raft.members.all().count() } else { wanted.len() };
+            let change = attendance.demotion(&raft.members, raft.id, replicas).filter(|_| may_demote)?;
             Some(ConfStep { change, epoch: raft.members.epoch })
         })
     }

@@ -23,11 +23,13 @@ mod apply;
 mod applying;
 mod backlog;
 mod backup;
+mod checkpoint_rule;
 mod clock;
 mod disk;
 pub mod durable;
 mod follower_lease;
 mod forks;
+mod full_disks;
 mod grants;
 mod leader_state;
 mod lease;
@@ -94,9 +96,10 @@ pub struct Group {
     /// The durable index at the last report of the disk.
     durable: u64,
     disk: Disk,
+    pub(crate) full_disks: full_disks::FullDisks,
     applying: applying::Applying,
     pub(crate) lending: loan::Lending,
-    sender: snapshot_sender::SnapshotSender,
+    pub(crate) sender: snapshot_sender::SnapshotSender,
     receiver: snapshot_receiver::SnapshotReceiver,
     /// Its part in a backup.
     pub source: BackupSource,
@@ -142,8 +145,7 @@ pub struct GroupInit {
     pub read_mode: ReadMode,
     /// Approximate size of a snapshot chunk.
     pub chunk_bytes: usize,
-    /// A checkpoint is due after this many bytes of log, or the size of the last one if larger. `None`: the log is in
-    /// memory.
+    /// Its part of [`crate::HostConfig::checkpoint_log_bytes`]. `None`: the log is in memory.
     pub checkpoint_log_bytes: Option<u64>,
 }
 
@@ -277,6 +279,7 @@ impl Group {
             unpersisted: Default::default(),
             durable: 0,
             disk: Disk::new(init.checkpoint_log_bytes),
+            full_disks: Default::default(),
             applying: Default::default(),
             lending: Default::default(),
             sender: snapshot_sender::SnapshotSender::new(init.chunk_bytes, init.context_prefix),
@@ -439,11 +442,18 @@ impl Group {
         self.sender.interrupted(node);
     }
 
-    /// A chunk of a checkpoint or of a received snapshot is on disk.
-    pub(crate) fn checkpoint_written(&mut self, file: u64, seq: u32, out: &mut Effects) {
-        if !self.raft.has_failed() {
-            self.receiver.chunk_written(&self.raft, file, seq, out);
-            self.disk.checkpoint_written(&self.raft, file, seq, out);
+    /// A chunk of a checkpoint or of a received snapshot is on disk. With `None`, the file was deleted for lack of room.
+    pub(crate) fn checkpoint_written(&mut self, file: u64, seq: Option<u32>, out: &mut Effects) {
+        match seq {
+            _ if self.raft.has_failed() => {}
+            Some(seq) => {
+                self.receiver.chunk_written(&self.raft, file, seq, out);
+                self.disk.checkpoint_written(&self.raft, file, seq, out);
+            }
+            None => {
+                self.receiver.file_dropped(&self.raft, file, out);
+                self.disk.file_dropped(&mut self.state, file);
+            }
         }
     }
 

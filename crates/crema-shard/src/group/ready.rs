@@ -191,6 +191,9 @@ impl Group {
 
     fn send(&mut self, mut m: Message, now: Now, out: &mut Effects) {
         let Some(to) = self.raft.member(m.to).filter(|_| !self.raft.is_retired) else { return };
+        if !m.entries.is_empty() && self.full_disks.withholds_entries(&self.raft, &to, &self.disk) {
+            return;
+        }
         Forks::tell_before_request(&self.raft, &m, out);
         if self.grants.has_holders() {
             if m.msg_type == MessageType::MsgTimeoutNow && !planted(Mutant::TransferUnderGrant) {
@@ -236,6 +239,9 @@ impl Group {
         match (m.msg_type, leading, self.state.lacks_state()) {
             (MessageType::MsgHeartbeat, Some(leading), false) => {
                 m.index = leading.state_quorum.index_without(&self.raft, m.to);
+            }
+            (MessageType::MsgHeartbeatResponse, _, _) if self.full_disks.own().is_full() => {
+                m.index = self.disk.state_bytes();
             }
             (MessageType::MsgAppendResponse, _, true) => m.context = WITHOUT_STATE.into(),
             _ => {}

@@ -6,6 +6,7 @@ use super::forks::Forks;
 use super::leader_state::LeaderState;
 use super::raft_node::{Leadership, Status};
 use super::snapshot_receiver::NeedsLog;
+use crate::disk_room::DiskRoom;
 use crate::effect::{Effects, LogWrite};
 use crate::members::Member;
 use crate::message::{Body, Envelope, LeaseStep};
@@ -88,7 +89,12 @@ impl Group {
         // The sender no longer leads, or has continued since (`Lease::suspend`).
         let is_late = raft.leader_id != m.from || self.last_index().0 > m.index && !planted(Mutant::LateTimeoutNow);
         // The leader tries again.
-        let is_full = || lacks_state && self.receiver.is_full_without_state(&self.raft) || self.applying.is_full();
+        let waits_for_disk = || self.full_disks.own() == DiskRoom::Exhausted && !self.unpersisted.is_empty();
+        let is_full = || {
+            lacks_state && self.receiver.is_full_without_state(&self.raft)
+                || self.applying.is_full()
+                || waits_for_disk()
+        };
         // After a failed forced vote, an ordinary request may have this voter's term.
         let asks = matches!(m.msg_type, MessageType::MsgRequestVote | MessageType::MsgRequestPreVote);
         m.msg_type == MessageType::MsgTimeoutNow && (is_late || lacks_state)
@@ -111,6 +117,9 @@ impl Group {
         }
         if m.msg_type == MessageType::MsgHeartbeat {
             self.receiver.hear_state_quorum(m.index);
+        }
+        if m.msg_type == MessageType::MsgHeartbeatResponse {
+            self.full_disks.take_size(ReplicaId(m.from), m.index);
         }
         if m.msg_type == MessageType::MsgSnapshot {
             let waits = (needs_log, !self.unpersisted.is_empty());
@@ -239,10 +248,16 @@ impl Group {
         self.grants.expire(raft, now.mono);
         self.leading.iter_mut().for_each(|leading| self.grants.review(raft, state, leading, now, out));
         receiver.expire(raft, state, disk, now.mono);
+        disk.tick(state);
+        let without_entries = raft.members.all().filter(|member| self.full_disks.withholds_entries(raft, member, disk));
+        without_entries.for_each(|member| sender.postpone(member.id, now.mono));
         let gives_way =
             disk.yield_to_snapshot(raft, state, may.snapshot && sender.voter_awaits_snapshot(raft, now.mono));
-        if may.checkpoint && !gives_way && !sender.sends() && !receiver.installing() && !receiver.incoming() {
-            disk.begin_due_checkpoint(raft, state, out);
+        if !receiver.installing() && !receiver.incoming() {
+            disk.drop_abandoned_file(raft, out);
+            if may.checkpoint && !gives_way && !sender.sends() {
+                disk.begin_due_checkpoint(raft, state, out);
+            }
         }
         receiver.ask_for_state(raft, state, now.mono, out);
         sender.tick(raft, state, may.snapshot, now);
@@ -288,6 +303,7 @@ impl Group {
             && self.unpersisted.is_empty()
             && !self.state.lacks_state()
             && !self.disk.owes_checkpoint()
+            && !self.disk.is_checkpoint_due()
             && !self.raft.is_transferring()
     }
 

@@ -335,6 +335,13 @@ impl SnapshotReceiver {
         Self::acknowledge(raft, sender, transfer, next, verdict, out);
     }
 
+    /// The disk had no room for this file. The sender waits before it tries again.
+    pub(super) fn file_dropped(&mut self, raft: &RaftNode, file: u64, out: &mut Effects) {
+        let Some(Incoming { sender, transfer, .. }) = self.incoming.filter(|i| i.file == Some(file)) else { return };
+        self.drop_incoming();
+        Self::acknowledge(raft, sender, transfer, 0, Verdict::Refused, out);
+    }
+
     /// Answers like raft-rs to a snapshot that it does not need. The leader may have lost an earlier answer, and deleted
     /// the entries that would bring a new one. Then it would offer snapshots for ever.
     fn report_applied(raft: &RaftNode, state: &AppliedState, leader: Member, out: &mut Effects) {

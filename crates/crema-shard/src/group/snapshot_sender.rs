@@ -6,9 +6,11 @@ use super::raft_node::RaftNode;
 use super::state::AppliedState;
 use super::transfer::{Due, Outgoing, Point};
 use crate::effect::Effects;
+use crate::members::Member;
 use crate::members::Members;
 use crate::message::{ChunkAck, Verdict, snapshot_of};
 use bytes::Bytes;
+use crema_core::LogIndex;
 use crema_core::log::snapshot::SnapshotStep;
 use crema_core::mutant::{Mutant, planted};
 use crema_core::{MonoTime, NodeId, Now, ReplicaId};
@@ -37,7 +39,7 @@ impl Refusals {
         self.0.insert(by, (wait, now.after(wait)));
     }
 
-    /// Another member already sends a snapshot. This does not increase the delay.
+    /// The member cannot take a snapshot now. This does not increase the delay.
     fn busy(&mut self, by: ReplicaId, now: MonoTime) {
         self.0.entry(by).or_insert((REFUSED_FOR / 2, now)).1 = now.after(REFUSED_FOR);
     }
@@ -52,7 +54,7 @@ impl Refusals {
 }
 
 #[derive(Default)]
-pub(super) struct SnapshotSender {
+pub(crate) struct SnapshotSender {
     chunk_bytes: usize,
     transfers: u64,
     outgoing: Option<Outgoing>,
@@ -105,6 +107,13 @@ impl SnapshotSender {
     /// Such a member cannot lead.
     pub(super) fn lacks_state(&self, member: ReplicaId) -> bool {
         self.lacking.contains_key(&member)
+    }
+
+    /// As the leader: the members that have this entry, and a state to apply it to.
+    pub(crate) fn holders_of<'a>(&'a self, raft: &'a RaftNode, index: LogIndex) -> impl Iterator<Item = &'a Member> {
+        let has_entry =
+            move |member: &Member| raft.matched(member.id.0) >= index.0 || planted(Mutant::WaitCountsReplicas);
+        raft.members.all().filter(move |member| has_entry(member) && !self.lacks_state(member.id))
     }
 
     pub(super) fn has_work(&self) -> bool {
@@ -186,6 +195,16 @@ impl SnapshotSender {
     pub(super) fn voter_awaits_snapshot(&self, raft: &RaftNode, now: MonoTime) -> bool {
         let may_get = |id| raft.members.is_voter(id) && self.refusals.may_be_sent(id, now);
         raft.raw.store().is_wanted_by(|id| may_get(ReplicaId(id)))
+    }
+
+    /// This member gets no snapshot for a moment.
+    pub(super) fn postpone(&mut self, member: ReplicaId, now: MonoTime) {
+        self.refusals.busy(member, now);
+    }
+
+    /// Whether any member needs a snapshot, and would get it.
+    pub(super) fn is_awaited(&self, raft: &RaftNode, now: MonoTime) -> bool {
+        raft.raw.store().is_wanted_by(|id| self.refusals.may_be_sent(ReplicaId(id), now))
     }
 
     pub(super) fn forget_requests(&mut self, raft: &mut RaftNode) {

@@ -7,6 +7,7 @@
 //!
 //! [`Host::handle`] takes inputs and marks work. [`Host::poll`] does the work and returns [`Effects`](crate::Effects).
 
+mod disk_space;
 mod load;
 mod long_reads;
 mod observing;
@@ -20,7 +21,7 @@ mod view;
 pub use crate::context::DISK_TIMEOUT;
 pub use crate::control::OpenChange;
 pub use crate::txn::TxnCounts;
-pub use view::{HostStatus, OwnReplica, ShardStatus};
+pub use view::{DiskStatus, HostStatus, OwnReplica, ShardStatus};
 
 use crate::backup::Backups;
 use crate::client::Clients;
@@ -29,6 +30,7 @@ use crate::cluster::table::MetaState;
 use crate::config::HostConfig;
 use crate::context::Context;
 use crate::control::{self, ControlPlane, NewTable, RecoveryStep};
+use crate::disk_room::DiskRoom;
 use crate::effect::{BadFrame, Note};
 use crate::group::durable::StoredData;
 use crate::input::{ClientRequest, ConnId, Input, TaskId};
@@ -56,6 +58,7 @@ pub struct Host {
     transactions: Transactions,
     backups: Backups,
     long_reads: long_reads::LongReads,
+    space: disk_space::SpaceWatch,
     load: load::LoadReporter,
     observing: observing::Observing,
     view: Arc<RoutingView>,
@@ -84,6 +87,7 @@ impl Host {
             transactions: Transactions::default(),
             backups: Backups::default(),
             long_reads: Default::default(),
+            space: Default::default(),
             load: Default::default(),
             observing: Default::default(),
             view: Arc::new(RoutingView {
@@ -154,8 +158,12 @@ impl Host {
             }
             Input::Persisted(number) => cx.replicas.persisted(number, now, &mut cx.out),
             Input::CheckpointWritten { shard, replica, file, seq } => {
-                cx.replicas.checkpoint_written(shard, replica, file, seq, &mut cx.out)
+                cx.replicas.checkpoint_written(shard, replica, file, Some(seq), &mut cx.out)
             }
+            Input::CheckpointDropped { shard, replica, file } => {
+                cx.replicas.checkpoint_written(shard, replica, file, None, &mut cx.out)
+            }
+            Input::DiskSpace(space) => self.space.measured(cx, space),
             Input::MemoryShare(share) => self.set_memory_share(now, share),
             Input::Busy(percent) => self.load.busy_percent = percent,
             Input::FullShard(shard) => self.load.full_shard = shard,
@@ -278,6 +286,7 @@ impl Host {
         if horizon >= self.due.heartbeat {
             self.due.heartbeat = now.mono.after(timing.heartbeat + timing.tick / 2);
             self.send_heartbeats(now);
+            self.space.repeat(&mut self.cx, now.mono);
             self.divide_memory(now);
             self.transactions.report_busy_shards(&mut self.cx, now);
         }
@@ -331,6 +340,9 @@ impl Host {
     fn watch_disk(&mut self, now: Now) {
         let (was_slow, was_stuck) = (self.cx.disks.is_slow(), self.cx.disks.is_stuck());
         self.cx.disks.tick(self.cx.config.timing.tick, self.cx.replicas.waiting_batches(), now.mono);
+        if self.cx.replicas.disk_space().own == DiskRoom::Exhausted {
+            self.cx.disks.forget_oldest_write();
+        }
         self.cx.view_stale |= self.cx.disks.is_slow() != was_slow;
         if self.cx.disks.is_stuck() && !was_stuck {
             self.cx.out.notes.push(Note::DiskStuck);

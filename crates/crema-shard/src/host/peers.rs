@@ -297,6 +297,7 @@ impl Host {
                 cx.disks.reported(from, Duration::from_millis(health.disk_wait_ms.into()), until);
                 cx.links.take_gaps(from, health.gaps, now.mono);
             }
+            Control::DiskRoom(room) => self.space.take_report(cx, from, room, now.mono),
             Control::Credit { link, taken } => cx.links.credit(from, link, taken, now.mono),
             message => {
                 let rest =

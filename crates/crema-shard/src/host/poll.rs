@@ -2,6 +2,7 @@
 
 use super::Host;
 use crate::client::STEP_ID;
+use crate::client::copies::count_copies;
 use crate::client::gateway::{is_same_request, is_short_read};
 use crate::effect::{Effects, Stage};
 use crate::links::link::{Message, Room};
@@ -135,6 +136,7 @@ impl Host {
                     .request(r.shard, ticket, &mut self.cx.out, |r, out| r.transaction_step(*step, ticket, now, out));
             }
             RequestBody::ReadIndex => self.cx.replicas.read(r.shard, ticket, Bytes::new(), (0, 0), &mut self.cx.out),
+            RequestBody::Copies { index, on_disk } => count_copies(&mut self.cx, r.shard, ticket, index, on_disk),
             RequestBody::PubSub { request } => self.clients.take_node_request(&mut self.cx, now, ticket, request),
             RequestBody::Cancel { ids } => {
                 self.cx.links.link_to(origin).into_iter().for_each(|link| link.cancel(r.shard, &ids));

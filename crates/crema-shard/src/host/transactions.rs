@@ -188,6 +188,10 @@ impl Shards for OwnShards<'_> {
         }
     }
 
+    fn has_full_disks(&self, shard: ShardId) -> bool {
+        self.cx.disk_room(shard).is_full() && self.cx.has_version(crema_core::version::FULL_DISK_VERSION)
+    }
+
     fn unavailability(&self, shard: ShardId, now: Now) -> Option<OpError> {
         let why = match self.cx.refusal(shard, now) {
             Some(Refusal::Lost(_)) => Unavailable::Lost,

@@ -3,6 +3,7 @@
 use crate::cluster::table::MetaState;
 use crate::context::Context;
 use crate::control::{ControlPlane, OpenChange};
+use crate::disk_room::{DiskRoom, DiskSpace};
 use crate::histogram::Histogram;
 use crate::members::Member;
 use crate::router::Claim;
@@ -99,8 +100,21 @@ pub struct HostStatus {
     pub in_flight: usize,
     /// The channels, patterns and shard channels that have subscribers at this node.
     pub subscribed: [usize; 3],
+    /// `None` without a data directory.
+    pub disk: Option<DiskStatus>,
     /// The last [`crate::Input::NodeReport`] of each connected node, and when it arrived.
     pub reports: BTreeMap<NodeId, (Bytes, Now)>,
+}
+
+/// The space of a node's data directory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct DiskStatus {
+    /// What the file system says.
+    pub space: DiskSpace,
+    /// With fewer free bytes, the disk is full.
+    pub reserve: u64,
+    /// How full it is.
+    pub room: DiskRoom,
 }
 
 /// Describes a node. It changes nothing.
@@ -117,6 +131,7 @@ impl Report<'_> {
             not_ready: self.not_ready(),
             is_behind: self.control.freshness.is_behind(),
             is_only_relay: self.cx.links.is_only_relay(),
+            has_full_disk: self.cx.replicas.disk_space().rooms.is_any_full(),
             relayed: self
                 .cx
                 .links
@@ -152,6 +167,7 @@ impl Report<'_> {
                     own_term: self.cx.replicas.get(shard).map_or(Term(0), |r| r.leadership().term),
                     replicas: self.placed(state, shard),
                     down: self.cx.down(shard).cloned(),
+                    disk_room: self.cx.disk_room(shard),
                 }
             })
             .collect();
@@ -228,7 +244,12 @@ impl Report<'_> {
         {
             return Some(format!("the replica of shard {} failed", r.shard()));
         }
-        if self.cx.disks.is_slow() {
+        let room = self.cx.replicas.disk_space().own;
+        let is_own = |shard: &ShardId| self.cx.replicas.get(*shard).is_some();
+        if room.is_full() && state.groups().filter(is_own).any(|shard| self.cx.disk_room(shard) < room) {
+            return Some("full disk: its replicas get no further writes".into());
+        }
+        if self.cx.disks.is_slow() && room != DiskRoom::Exhausted {
             return Some("slow disk: a write has waited for more than a second".into());
         }
         let unfilled = self.unfilled();
@@ -269,6 +290,11 @@ impl Report<'_> {
             epoch: self.cx.epoch(),
             meta_leader: self.cx.router.claim(ShardId::META).leader,
             moves_open: self.control.moves_open(self.cx),
+            disk: self.cx.replicas.disk_space().space.map(|space| DiskStatus {
+                space,
+                reserve: self.cx.replicas.disk_needs().reserve(space),
+                room: self.cx.replicas.disk_space().own,
+            }),
             ..HostStatus::default()
         };
         let state = self.cx.state.as_ref();

@@ -149,7 +149,7 @@ impl Leader {
             group.stamp(now),
         );
         let (writes, wall_offset, reserve) =
-            (requests.len(), group.state().wall_offset(stamp, now), self.memory.reserve());
+            (requests.len(), group.state().wall_offset(stamp, now), self.memory.reserve(group));
         let commands = earlier.as_ref().map(|earlier| earlier.requests.iter().map(|(_, numbers)| numbers).sum());
         let job = match earlier {
             Some(earlier) => Job::after(earlier, machine, (stamp, wall_offset), requests, reserve),
@@ -303,9 +303,9 @@ impl Leader {
     }
 
     /// A lock that has waited for so many bytes begins. Returns what its job may use.
-    pub(crate) fn take_room(&mut self, bytes: u64) -> Reserve {
+    pub(crate) fn take_room(&mut self, group: &Group, bytes: u64) -> Reserve {
         self.want_room(0);
         self.memory.lock_granted(bytes);
-        self.memory.reserve()
+        self.memory.reserve(group)
     }
 }

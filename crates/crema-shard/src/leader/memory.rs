@@ -81,8 +81,9 @@ impl Memory {
         self.budget().bytes == 0
     }
 
-    pub(super) fn reserve(&self) -> Reserve {
-        Reserve { headroom: self.budget().headroom, ceiling: self.share.used_then + self.budget().overdraft }
+    pub(super) fn reserve(&self, group: &Group) -> Reserve {
+        let ceiling = self.share.used_then + self.budget().overdraft;
+        Reserve { headroom: self.budget().headroom, ceiling, is_disk_full: super::full_disks::is_full(group) }
     }
 
     /// Takes [`crema_core::Applied::need_memory`].

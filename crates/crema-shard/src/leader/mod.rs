@@ -14,6 +14,7 @@
 //! - A request is answered after apply, matched by (term, index).
 //! - A read is answered under a valid lease, or after a quorum confirmed its round and the round's index is applied.
 
+mod full_disks;
 mod jobs;
 mod long_polls;
 mod memory;
@@ -140,7 +141,8 @@ impl Leader {
         let is_cross_shard = has_script && CrossShard::uses_cross_shard_session(&ops);
         let source = if is_cross_shard { Source::CrossShard } else { Source::Shard };
         // A tracker must get through: others may wait for it.
-        let fits = self.has_room(source, ops.len()) || matches!(only_op(&ops), Some(Op::Track(_)));
+        let fits = self.has_room(source, ops.len()) && !full_disks::is_exhausted(group)
+            || matches!(only_op(&ops), Some(Op::Track(_)));
         // The gateway's table may be newer than that of this node.
         let version = group.raft().version();
         let is_early =
@@ -155,7 +157,15 @@ impl Leader {
         }
         let script = has_script.then(|| QueuedScript { since: self.scripts.clock(), refusal: None, is_cross_shard });
         let room = if is_cross_shard { 0 } else { self.memory.room_for(group, tag, &ops) };
-        self.queues[source].push(Queued::Write(QueuedWrite { ticket, tag, ops, script, room, splits }));
+        let mut write = QueuedWrite { ticket, tag, ops, script, room, splits };
+        if full_disks::is_full(group) {
+            if planted(Mutant::RefusalSkipsLog) {
+                let error = crema_core::Outcome::Reply(crema_core::Reply::Error(crema_core::OpError::DiskFull));
+                return out.host.answers.push((group.shard(), ticket, Answer::Outcome(error)));
+            }
+            full_disks::refuse_new_data(group, &mut write);
+        }
+        self.queues[source].push(Queued::Write(write));
     }
 
     /// Opens the session with this name.

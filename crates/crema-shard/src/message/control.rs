@@ -304,6 +304,8 @@ pub enum Control {
     LoadWithFullShard(super::Load, ShardId),
     /// The huge uploads in the shards that the sender leads. Needs cluster version 16.
     Uploads(#[serde(deserialize_with = "bounded_vec::<_, _, HELD_AT_ONCE>")] Vec<crema_core::UploadProgress>),
+    /// Follows each heartbeat while the sender's disk lacks room. Needs cluster version 17.
+    DiskRoom(crate::DiskRoom),
 }
 
 impl Control {

@@ -7,7 +7,7 @@ use crema_core::extras::script_catalog::MAX_SOURCE_BYTES;
 use crema_core::glob::MAX_PATTERN_BYTES;
 use crema_core::limits::{MAX_KEY_BYTES, PLAIN_VALUE_BYTES};
 use crema_core::wire::put;
-use crema_core::{CodecError, ShardId, Term, WallTime};
+use crema_core::{CodecError, Epoch, ShardId, Term, WallTime};
 use serde::{Deserialize, Serialize};
 
 /// Longest name of a channel. It limits the time of a comparison with a pattern.
@@ -136,6 +136,51 @@ pub enum NodeRequest<'a> {
         /// It gets notifications only of the shards that this node leads.
         own_events: bool,
     },
+    /// Own node only, from cluster version 17 on. WAIT and WAITAOF.
+    AwaitCopies(AwaitCopies),
+}
+
+/// Waits until enough replicas have the acknowledged writes of some shards. Replies with the number of those beside the
+/// leader. With `on_disk`, the reply is that of WAITAOF.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AwaitCopies {
+    /// The shards.
+    pub shards: ShardFilter,
+    /// Of the table that `shards` refers to. With another one, all shards count.
+    pub epoch: Epoch,
+    /// Beside the leader. A shard with fewer replicas waits for all of them.
+    pub wanted: u32,
+    /// The reply is no higher.
+    pub most: u32,
+    /// Whether only replicas with a disk count.
+    pub on_disk: bool,
+    /// 0 for none.
+    pub timeout_ms: u64,
+}
+
+/// A small set that has at least the shards which were added to it. The default is empty.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ShardFilter(u64);
+
+impl ShardFilter {
+    /// All shards.
+    pub const ALL: ShardFilter = ShardFilter(u64::MAX);
+
+    /// With this shard.
+    #[inline]
+    pub fn of(shard: ShardId) -> ShardFilter {
+        ShardFilter(1 << (shard.0 % u64::BITS))
+    }
+
+    /// With the shards of both.
+    #[inline]
+    pub fn and(self, other: ShardFilter) -> ShardFilter {
+        ShardFilter(self.0 | other.0)
+    }
+
+    pub(crate) fn has(self, shard: ShardId) -> bool {
+        self.0 & ShardFilter::of(shard).0 != 0
+    }
 }
 
 /// The connection that gets the invalidations of another one.
@@ -216,6 +261,7 @@ impl<'a> NodeRequest<'a> {
             | NodeRequest::Attend
             | NodeRequest::Return { .. }
             | NodeRequest::ClusterClient { .. }
+            | NodeRequest::AwaitCopies(_)
             | NodeRequest::UnsubscribeAll
             | NodeRequest::TrackingOff
             | NodeRequest::Notify(_)

@@ -5,7 +5,7 @@ use crate::limits::bounded_vec;
 use bytes::Bytes;
 use crema_core::reply::{decode_outcome, encode_outcome};
 use crema_core::wire::put;
-use crema_core::{CodecError, NodeId, Outcome, SessionTag, ShardId, Term};
+use crema_core::{CodecError, LogIndex, NodeId, Outcome, SessionTag, ShardId, Term};
 use serde::{Deserialize, Serialize};
 
 /// Each request and answer on the wire has a field for its shard. This is its value for [`Request::to_node`].
@@ -56,6 +56,13 @@ pub enum RequestBody {
         /// The client can never get more room.
         most: u32,
     },
+    /// Asks how many running replicas have an entry. Replies with its index and that number. Needs cluster version 17.
+    Copies {
+        /// With `None`, an entry that follows all acknowledged writes.
+        index: Option<LogIndex>,
+        /// Whether only replicas with a disk count.
+        on_disk: bool,
+    },
 }
 
 /// Limit of [`RequestBody::Cancel`].
@@ -89,7 +96,8 @@ impl Request {
             RequestBody::PubSub { request } => request.len(),
             RequestBody::Cancel { ids } => 10 * ids.len(),
             RequestBody::Txn(step) => 48 + step.1.size(),
-            RequestBody::OpenSession | RequestBody::OpenCrossShardSession | RequestBody::ReadIndex => 0,
+            RequestBody::OpenSession | RequestBody::OpenCrossShardSession => 0,
+            RequestBody::ReadIndex | RequestBody::Copies { .. } => 0,
         }
     }
 }
@@ -126,6 +134,10 @@ enum WireBody<'a> {
     },
     /// No request, but [`Request::splits`] of the next one, unless that is 0.
     Splits(u32),
+    Copies {
+        index: Option<LogIndex>,
+        on_disk: bool,
+    },
 }
 
 #[derive(Serialize, Deserialize)]
@@ -144,6 +156,7 @@ pub fn encode_request(out: &mut Vec<u8>, r: &Request) {
         RequestBody::LongRead { ops, room, most } => WireBody::LongRead { ops, room: *room, most: *most },
         RequestBody::OpenSession => WireBody::OpenSession,
         RequestBody::ReadIndex => WireBody::ReadIndex,
+        RequestBody::Copies { index, on_disk } => WireBody::Copies { index: *index, on_disk: *on_disk },
         RequestBody::Cancel { ids } => WireBody::Cancel { ids: ids.clone() },
         RequestBody::PubSub { request } => WireBody::PubSub { request },
         RequestBody::OpenCrossShardSession => WireBody::OpenCrossShardSession,
@@ -176,6 +189,7 @@ pub fn decode_requests(frame: &Bytes) -> Result<Vec<Request>, CodecError> {
             }
             WireBody::OpenSession => RequestBody::OpenSession,
             WireBody::ReadIndex => RequestBody::ReadIndex,
+            WireBody::Copies { index, on_disk } => RequestBody::Copies { index, on_disk },
             WireBody::Cancel { ids } => RequestBody::Cancel { ids },
             WireBody::PubSub { request } => {
                 NodeRequest::check_from_node(request)?;

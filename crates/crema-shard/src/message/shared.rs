@@ -52,6 +52,8 @@ pub enum Setting {
     Keepalive,
     /// The letters of [`super::EventClasses`]. It needs cluster version 16.
     Notifications,
+    /// See [`crate::HostConfig::min_replicas_to_write`]. It needs cluster version 17.
+    MinReplicas,
 }
 
 /// Sets or removes an entry.

@@ -45,8 +45,12 @@ impl Replicas {
 
     pub(super) fn tune_replicas(&mut self, out: &mut Effects) {
         let (timing, memory, max_log_bytes) = (self.options.timing, self.options.memory, self.max_log_bytes());
+        let on_disk = self.options.checkpoint_share(self.shards);
         for shard in (0..self.data.len() as u32).map(ShardId) {
-            self.with(shard, out, |replica, _| replica.tune(timing, memory.eviction, max_log_bytes));
+            self.with(shard, out, |replica, _| {
+                replica.tune(timing, memory.eviction, max_log_bytes);
+                on_disk.into_iter().for_each(|limit| replica.group_mut().disk_mut().set_limit(limit));
+            });
         }
     }
 

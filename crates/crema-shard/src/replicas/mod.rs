@@ -9,6 +9,7 @@
 
 use crate::attendance::Attendance;
 use crate::cluster::table::MetaState;
+use crate::disk_room::{DiskRoom, DiskRooms, DiskSpace};
 use crate::effect::{Effects, PersistBatch, Send};
 use crate::group::{Group, Machine, MayBegin, ReadMode, ReplicaCounts};
 use crate::input::JobId;
@@ -26,6 +27,7 @@ use crema_core::mutant::{Mutant, planted};
 use crema_core::script_job::JobResult;
 use crema_core::state_machine::Removed;
 use crema_core::{Incarnation, MonoTime, NodeId, Now, Process, ReplicaId, SessionTag, ShardId, StateMachine, Term};
+use space::{CheckpointTurns, DiskNeeds};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::RangeInclusive;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -38,14 +40,13 @@ mod offers;
 mod placement;
 mod reshaping;
 pub(crate) mod restart;
+pub(crate) mod space;
 pub(crate) mod uses;
 
 const EXPIRY_CHECK_PERIOD: Duration = Duration::from_secs(1);
 const SNAPSHOTS_AT_ONCE: usize = 2;
-/// Bounds the queue for the disk, and old versions of overwritten records.
-const CHECKPOINTS_AT_ONCE: usize = 2;
-/// The same for re-created groups. There may be thousands, and they serve no requests before.
-const BEGINNINGS_AT_ONCE: usize = 16;
+/// Least log on disk before a checkpoint, unless the limit is smaller.
+const MIN_CHECKPOINT_BYTES: u64 = 4 * 1024 * 1024;
 
 /// Most bytes of uncommitted writes here without a memory limit. With one, a sixteenth of it.
 const MAX_BACKLOG_BYTES: u64 = 256 * 1024 * 1024;
@@ -76,11 +77,37 @@ pub struct ReplicaOptions {
 }
 
 impl ReplicaOptions {
+    /// The part of `checkpoint_log_bytes` for each of so many shards, and for the meta group.
+    fn checkpoint_share(&self, shards: usize) -> Option<u64> {
+        self.checkpoint_log_bytes.map(|all| (all / (1 + shards as u64)).max(MIN_CHECKPOINT_BYTES.min(all)))
+    }
+
     /// The most bytes of all logs in memory.
     fn log_memory(&self) -> usize {
         // An entry keeps the frame that it came in, which can be as large again.
         let most = if self.memory.max_memory == 0 { u64::MAX } else { self.memory.max_memory / 16 };
         self.max_log_bytes.min(usize::try_from(most).unwrap_or(usize::MAX))
+    }
+}
+
+/// What the replicas know of the disks.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct DiskState {
+    /// Of this node, once the shell has measured it.
+    pub(crate) space: Option<DiskSpace>,
+    pub(crate) own: DiskRoom,
+    pub(crate) rooms: DiskRooms,
+    /// Most bytes of uncommitted writes that the disks can still take.
+    pub(crate) max_backlog: Option<u64>,
+}
+
+impl DiskState {
+    fn show_to(&self, group: &mut Group) {
+        group.full_disks.set(self.own, &self.rooms);
+        group.disk_mut().set_room(self.own);
+        if group.disk().is_checkpoint_due() {
+            group.raft_mut().wake_if_asleep();
+        }
     }
 }
 
@@ -111,6 +138,9 @@ pub struct Replicas {
     persisting: VecDeque<Persisting>,
     present: BTreeMap<NodeId, Incarnation>,
     attendance: Attendance,
+    disks: DiskState,
+    /// See [`CheckpointTurns::next_first`].
+    checkpoint_turn: ShardId,
     connected: BTreeMap<NodeId, Incarnation>,
     memory: memory::Reports,
     use_clock: uses::UseClock,
@@ -159,6 +189,8 @@ impl Replicas {
             persisting: VecDeque::new(),
             present: BTreeMap::new(),
             attendance: Attendance::default(),
+            disks: DiskState::default(),
+            checkpoint_turn: ShardId(0),
             connected: BTreeMap::new(),
             memory: memory::Reports::default(),
             use_clock: Default::default(),
@@ -394,8 +426,15 @@ impl Replicas {
         self.input(chunk.shard, out, |r, out| r.take_chunk((sender, chunk), is_short, now, out));
     }
 
-    /// A part of a checkpoint is written.
-    pub fn checkpoint_written(&mut self, shard: ShardId, replica: ReplicaId, file: u64, seq: u32, out: &mut Effects) {
+    /// A part of a checkpoint is written. With `None`, its file was deleted for lack of room.
+    pub fn checkpoint_written(
+        &mut self,
+        shard: ShardId,
+        replica: ReplicaId,
+        file: u64,
+        seq: Option<u32>,
+        out: &mut Effects,
+    ) {
         if self.get(shard).is_some_and(|r| r.id() == replica) {
             self.input(shard, out, |r, out| r.group_mut().checkpoint_written(file, seq, out));
         }
@@ -427,7 +466,8 @@ impl Replicas {
         out: &mut Effects,
     ) {
         // The last one may exceed the limit, so that small writes cannot keep a large one out for ever.
-        if self.backlog >= self.max_backlog() {
+        let fills_disk = self.disks.max_backlog.is_some_and(|most| self.backlog as u64 > most);
+        if self.backlog >= self.max_backlog() || fills_disk {
             out.host.answers.push((shard, ticket, Answer::Busy));
             return;
         }
@@ -559,25 +599,44 @@ impl Replicas {
         }
         let present = std::mem::take(&mut self.present);
         let mut snapshots = self.iter().filter(|r| r.group().transfer_status().to.is_some()).count();
-        let mut checkpoints = self.iter().filter(|r| r.group().disk().checkpoints()).count();
+        let mut turns = CheckpointTurns::new(self.disk_needs(), self.disks.space, self.checkpoint_turn);
         let table_waits = self.table_waits();
         for shard in awake {
             let work = self.with(shard, out, |r, out| {
                 let before = (r.group().transfer_status().to.is_some(), r.group().disk().checkpoints());
                 let waits = table_waits && r.group().disk().begins();
-                let most = if r.group().disk().begins() { BEGINNINGS_AT_ONCE } else { CHECKPOINTS_AT_ONCE };
-                let checkpoint = shard.is_meta() || (checkpoints < most && !waits);
+                let checkpoint = (shard.is_meta() || !waits) && turns.allow(shard, r.group().disk());
                 let may = MayBegin { snapshot: snapshots < SNAPSHOTS_AT_ONCE, checkpoint };
                 r.tick(now, |v| present.get(&v.node) == Some(&v.incarnation), may, out);
                 snapshots += usize::from(!before.0 && r.group().transfer_status().to.is_some());
-                checkpoints += usize::from(!before.1 && r.group().disk().checkpoints());
+                if !before.1 && r.group().disk().checkpoints() {
+                    turns.has_begun(shard, r.group().disk());
+                }
                 r.has_work()
             });
             if work == Some(true) {
                 self.dirty.insert(shard);
             }
         }
-        self.present = present;
+        (self.present, self.checkpoint_turn) = (present, turns.next_first());
+    }
+
+    pub(crate) fn disk_needs(&self) -> DiskNeeds {
+        DiskNeeds::of(self.iter().map(|replica| replica.group().disk()))
+    }
+
+    pub(crate) fn disk_space(&self) -> &DiskState {
+        &self.disks
+    }
+
+    /// Returns whether the room of any disk has changed.
+    pub(crate) fn set_disk_space(&mut self, disks: DiskState, out: &mut Effects) -> bool {
+        let has_changed = (disks.own, &disks.rooms) != (self.disks.own, &self.disks.rooms);
+        if has_changed {
+            self.with_all(out, |replica| disks.show_to(replica.group_mut()));
+        }
+        self.disks = disks;
+        has_changed
     }
 
     /// When the next poll must send deferred entries.

@@ -14,8 +14,6 @@ use std::sync::Arc;
 
 /// Least log in memory per group, unless the limit is smaller.
 const MIN_LOG_BYTES: usize = 1024 * 1024;
-/// Least log on disk before a checkpoint, unless the limit is smaller.
-const MIN_CHECKPOINT_BYTES: u64 = 4 * 1024 * 1024;
 
 impl Replicas {
     /// Creates the replicas of a new cluster, only for the incarnation in the record: a node that lost its log must not
@@ -67,7 +65,7 @@ impl Replicas {
     }
 
     pub(super) fn init(&self, shard: ShardId, id: ReplicaId, machine: Machine) -> GroupInit {
-        let (o, groups) = (&self.options, 1 + self.shards as u64);
+        let o = &self.options;
         GroupInit {
             shard,
             id,
@@ -79,7 +77,7 @@ impl Replicas {
             context_prefix: o.unique,
             read_mode: o.read_mode,
             chunk_bytes: o.chunk_bytes,
-            checkpoint_log_bytes: o.checkpoint_log_bytes.map(|b| (b / groups).max(MIN_CHECKPOINT_BYTES.min(b))),
+            checkpoint_log_bytes: o.checkpoint_share(self.shards),
         }
     }
 
@@ -90,6 +88,7 @@ impl Replicas {
 
     pub(super) fn put(&mut self, mut group: Group) -> Result<(), String> {
         group.set_attendance(&self.attendance);
+        self.disks.show_to(&mut group);
         let (shard, replica) = (group.shard(), Replica::new(group, self.options.memory.eviction));
         let slot = if shard.is_meta() { Some(&mut self.meta) } else { self.data.get_mut(shard.0 as usize) };
         *slot.ok_or("the table names a shard that it does not have")? = Some(Box::new(replica));

@@ -3,6 +3,8 @@
 //! A crash keeps the first of the unsynced log writes, perhaps only a part of a batch. Checkpoints are separate files:
 //! either a file or earlier log writes may be lost. After a failed write or sync, the process exits.
 //!
+//! On a full disk, the log waits for room, and a checkpoint is deleted.
+//!
 //! A restart finds a flipped bit, if the data is still needed. In a state: the replica gets another state. In an entry:
 //! the replica is retired. At the end of the log: all replicas are retired, and the incarnation ends. Checksums are
 //! assumed to find all damage in the log. The tests of the real engine check that.
@@ -11,7 +13,7 @@ use super::observer::raft_body;
 use super::rng::Rng;
 use crate::group::durable::{DataInMemory, GroupRecord, Recovered};
 use crate::message::{Body, decode_envelopes};
-use crate::{CheckpointWrite, LogWrite, PersistBatch};
+use crate::{CheckpointWrite, DiskSpace, Input, LogWrite, PersistBatch};
 use bytes::Bytes;
 use crema_core::{ReplicaId, ShardId};
 use raft::eraftpb::{Entry, HardState, MessageType};
@@ -20,8 +22,8 @@ use std::collections::{BTreeMap, VecDeque};
 /// How a disk operation fails.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DiskError {
-    /// The disk is full. Nothing is stored.
-    NoSpace,
+    /// Nothing is stored.
+    Write,
     /// Data since the last sync may be stored in part.
     Sync,
 }
@@ -37,6 +39,8 @@ struct Trap {
 pub(super) enum Written {
     Fine,
     Failed(DiskError),
+    /// There was no room for this part of a checkpoint.
+    Dropped,
     /// Ignored, because an earlier one failed.
     Dead,
 }
@@ -109,6 +113,23 @@ pub(super) struct Disk {
     log_failed: bool,
     states_failed: bool,
     rot: Option<Rot>,
+    /// Bytes that other files leave for the node. `None` without a limit.
+    capacity: Option<u64>,
+    /// The last batch that should be durable, while an earlier one waits for room.
+    stalled: Option<u64>,
+    /// The last report to the running process.
+    reported: Option<DiskSpace>,
+    /// The last file of each replica that had no room.
+    dropped: BTreeMap<ReplicaId, u64>,
+}
+
+/// The size of a disk that can be full. Other files take the rest of it.
+pub const DISK_SIZE: u64 = 256 * 1024;
+/// Of a write and of an entry, beside the payload.
+const HEAD_BYTES: u64 = 32;
+
+fn size_of_entries<'a>(entries: impl IntoIterator<Item = &'a Entry>) -> u64 {
+    entries.into_iter().map(|entry| HEAD_BYTES + entry.data.len() as u64).sum()
 }
 
 impl Disk {
@@ -155,16 +176,45 @@ impl Disk {
         Written::Failed(error)
     }
 
-    /// Makes batches up to `number` durable.
+    /// Makes batches up to `number` durable. Returns whether they are.
     pub(super) fn sync(&mut self, number: u64) -> bool {
         if self.log_failed {
             return false;
         }
-        while self.waiting.front().is_some_and(|b| b.number <= number) {
+        while let Some(batch) = self.waiting.front().filter(|b| b.number <= number) {
+            let bytes = || batch.writes.iter().map(|w| HEAD_BYTES + size_of_entries(&w.entries)).sum::<u64>();
+            if self.space().is_some_and(|space| space.free < bytes()) {
+                self.stalled = Some(number);
+                return false;
+            }
             let batch = self.waiting.pop_front().expect("just seen");
             batch.writes.into_iter().for_each(|w| self.apply(w));
         }
         true
+    }
+
+    /// Of all its files.
+    pub(super) fn used_bytes(&self) -> u64 {
+        let chunks = self.states.values().chain(self.files.values().map(|(_, chunks)| chunks)).flatten();
+        size_of_entries(self.logs.values().flat_map(|log| log.entries.values()))
+            + chunks.map(|chunk| chunk.len() as u64).sum::<u64>()
+    }
+
+    fn space(&self) -> Option<DiskSpace> {
+        Some(DiskSpace { free: self.capacity?.saturating_sub(self.used_bytes()), size: DISK_SIZE })
+    }
+
+    /// Call this in each round. Returns what the shell would report.
+    pub(super) fn set_capacity(&mut self, capacity: Option<u64>) -> impl Iterator<Item = Input> + use<> {
+        self.capacity = capacity;
+        let persisted = self.stalled.take().filter(|number| self.sync(*number));
+        let space = match self.space() {
+            Some(space) if self.stalled.is_some() => Some(DiskSpace { free: 0, ..space }),
+            None => self.reported.map(|_| DiskSpace { free: 1 << 50, size: 1 << 50 }),
+            space => space,
+        };
+        let news = space.filter(|_| std::mem::replace(&mut self.reported, space) != space);
+        persisted.map(Input::Persisted).into_iter().chain(news.map(Input::DiskSpace))
     }
 
     /// A vote is durable before it is sent (Raft, figure 2).
@@ -227,14 +277,20 @@ impl Disk {
         if self.states_failed {
             return Written::Dead;
         }
-        if let Some(Trap { error, .. }) = self.trap.take_if(|t| t.error == DiskError::NoSpace || w.last) {
+        if let Some(Trap { error, .. }) = self.trap.take_if(|t| t.error == DiskError::Write || w.last) {
             self.states_failed = true;
             return Written::Failed(error);
         }
-        let file = self.files.entry(w.replica).or_insert((w.file, Vec::new()));
-        if file.0 != w.file {
-            *file = (w.file, Vec::new());
+        if self.dropped.get(&w.replica) == Some(&w.file) {
+            return Written::Dead;
         }
+        self.files.retain(|replica, (file, _)| *replica != w.replica || *file == w.file);
+        if self.space().is_some_and(|space| !space.fits_chunk(w.chunk.len() as u64)) {
+            self.files.remove(&w.replica);
+            self.dropped.insert(w.replica, w.file);
+            return Written::Dropped;
+        }
+        let file = self.files.entry(w.replica).or_insert((w.file, Vec::new()));
         assert_eq!(file.1.len(), w.seq as usize, "chunks arrive in order");
         file.1.push(w.chunk);
         if w.last {
@@ -252,7 +308,8 @@ impl Disk {
         writes.truncate(rng.range(0, writes.len() as u64) as usize);
         writes.into_iter().for_each(|w| self.apply(w));
         self.files.clear();
-        (self.log_failed, self.states_failed) = (false, false);
+        self.dropped.clear();
+        (self.log_failed, self.states_failed, self.stalled, self.reported) = (false, false, None, None);
     }
 
     pub(super) fn holds(&self, shard: ShardId) -> Option<(u64, usize)> {
@@ -470,7 +527,7 @@ mod tests {
 
     #[test]
     fn nothing_is_written_or_acknowledged_after_a_failure() {
-        for (error, most) in [(DiskError::NoSpace, (2, 2)), (DiskError::Sync, (3, 3))] {
+        for (error, most) in [(DiskError::Write, (2, 2)), (DiskError::Sync, (3, 3))] {
             let seen = left(|disk| {
                 (1..=2).for_each(|n| assert_eq!(disk.write(batch(n)), Written::Fine));
                 assert!(disk.sync(1));
@@ -497,7 +554,7 @@ mod tests {
 
     #[test]
     fn a_failed_checkpoint_leaves_no_file_and_does_not_stop_the_log() {
-        for error in [DiskError::NoSpace, DiskError::Sync] {
+        for error in [DiskError::Write, DiskError::Sync] {
             let mut disk = Disk::default();
             disk.set_trap(error, true);
             let first = disk.write_state(chunk(0, false));

@@ -37,14 +37,14 @@ mod state;
 pub mod trace;
 
 pub use clients::key_ref;
-pub use disk::{Damage, DiskError};
+pub use disk::{DISK_SIZE, Damage, DiskError};
 use disk::{Disk, Written};
 use ledger::Ledger;
 pub use observer::{LiveNode, Observer, Stepped, raft_body};
 pub use options::{Block, Conditions, Options};
 #[cfg(feature = "mutants")]
 pub use pairs::Pair;
-pub use processes::DiskCopy;
+pub use processes::{DiskCopy, DiskState};
 use rng::Rng;
 use trace::Trace;
 
@@ -465,6 +465,7 @@ impl World {
                     match n.disk.as_mut().map_or(Written::Fine, |disk| disk.write_state(write)) {
                         Written::Fine => self.input(node, HostInput::CheckpointWritten { shard, replica, file, seq }),
                         Written::Failed(error) => self.disk_failed(node, error, "a checkpoint"),
+                        Written::Dropped => self.input(node, HostInput::CheckpointDropped { shard, replica, file }),
                         Written::Dead => {}
                     }
                 }

@@ -39,6 +39,8 @@ pub struct Options {
     pub durable: u64,
     /// Log bytes between two checkpoints.
     pub checkpoint_log_bytes: u64,
+    /// See [`crate::HostConfig::min_replicas_to_write`].
+    pub min_replicas_to_write: Option<u64>,
     /// Memory limits of each node.
     pub memory: MemoryOptions,
     /// Whether nodes without disks remember their cluster.
@@ -77,6 +79,7 @@ impl Default for Options {
             chunk_bytes: 256,
             durable: 0,
             checkpoint_log_bytes: 4_000,
+            min_replicas_to_write: None,
             memory: MemoryOptions::default(),
             remember: false,
             client_memory: 1 << 20,
@@ -126,6 +129,8 @@ pub struct Conditions {
     pub persist_at: Option<NodeId>,
     /// The disks of these nodes finish no write before the given time.
     pub stuck_disks: BTreeMap<NodeId, u64>,
+    /// The files of these nodes can have so many bytes.
+    pub disk_capacities: BTreeMap<NodeId, u64>,
     /// Extra delay from one node to another, in order.
     pub lags: BTreeMap<(NodeId, NodeId), u64>,
     /// Steps of connections that stall for up to 1.5 s.
@@ -158,6 +163,7 @@ impl Default for Conditions {
             persist: None,
             persist_at: None,
             stuck_disks: BTreeMap::new(),
+            disk_capacities: BTreeMap::new(),
             lags: BTreeMap::new(),
             stalled: 0,
             wanted_leases: 0,

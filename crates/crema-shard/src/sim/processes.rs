@@ -6,6 +6,15 @@ use crate::{ConnId, Host, HostConfig, Input as HostInput, NodeAddrs, ReadMode, T
 use crema_core::{ClusterUuid, Incarnation, NodeId, Process, ShardId};
 use std::collections::BTreeSet;
 
+/// See [`World::disk_state`].
+#[derive(Clone, Copy, Debug)]
+pub struct DiskState {
+    /// Whether it may fail, or has failed under the running process.
+    pub is_failing: bool,
+    /// Of the node's files.
+    pub used_bytes: u64,
+}
+
 /// See [`World::copy_disk`].
 #[derive(Clone)]
 pub struct DiskCopy {
@@ -63,6 +72,7 @@ impl World {
             uuid: cluster.map(|(uuid, _)| uuid),
             generation: cluster.map_or(0, |(_, generation)| generation),
             checkpoint_log_bytes: self.durable(id).then_some(self.options.checkpoint_log_bytes),
+            min_replicas_to_write: self.options.min_replicas_to_write,
             read_mode: if self.rng.permille(self.options.read_index) { ReadMode::ReadIndex } else { ReadMode::Lease },
         };
         let at = self.now;
@@ -233,9 +243,10 @@ impl World {
         self.nodes.get_mut(&id).expect("a known node").disk.as_mut().is_some_and(Disk::repair)
     }
 
-    /// Whether the disk may fail, or has failed under the running process.
-    pub fn disk_is_failing(&self, id: NodeId) -> bool {
-        self.nodes[&id].disk.as_ref().is_some_and(Disk::is_failing)
+    /// `None` without a disk.
+    pub fn disk_state(&self, id: NodeId) -> Option<DiskState> {
+        let disk = self.nodes[&id].disk.as_ref()?;
+        Some(DiskState { is_failing: disk.is_failing(), used_bytes: disk.used_bytes() })
     }
 
     /// The shell exits after a failed write. Until then nothing more becomes durable.

@@ -67,6 +67,10 @@ impl World {
             }
             self.give(id, &mut host, now, input);
         }
+        if let Some(disk) = &mut self.nodes.get_mut(&id).expect("nodes stay").disk {
+            disk.set_capacity(self.conditions.disk_capacities.get(&id).copied())
+                .for_each(|news| host.handle(now, news));
+        }
         if now.mono >= host.next_tick() {
             let tick = match self.conditions.wanted_leases > 0 && self.rng.permille(self.conditions.wanted_leases) {
                 true => HostInput::Tick {
@@ -178,13 +182,12 @@ impl World {
                     self.disk_failed(id, error, "the log");
                     continue;
                 }
-                Written::Dead => continue,
+                Written::Dropped | Written::Dead => continue,
             }
             if durable == self.now {
-                if let Some(disk) = &mut n.disk {
-                    disk.sync(number);
+                if n.disk.as_mut().is_none_or(|disk| disk.sync(number)) {
+                    host.handle(now, HostInput::Persisted(number));
                 }
-                host.handle(now, HostInput::Persisted(number));
             } else {
                 n.last_persist = durable;
                 let process = n.process;

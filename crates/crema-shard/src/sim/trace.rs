@@ -160,6 +160,7 @@ fn describe(out: &mut String, channel: Channel, frame: &Bytes) {
                     crate::message::RequestBody::Read { .. } => "Read".to_owned(),
                     crate::message::RequestBody::LongRead { room, .. } => format!("LongRead {room}"),
                     crate::message::RequestBody::OpenSession => "OpenSession".to_owned(),
+                    crate::message::RequestBody::Copies { .. } => "Copies".to_owned(),
                     crate::message::RequestBody::ReadIndex => "ReadIndex".to_owned(),
                     crate::message::RequestBody::Cancel { ids } => format!("Cancel {}", ids.len()),
                     crate::message::RequestBody::PubSub { .. } => "PubSub".to_owned(),

@@ -622,10 +622,11 @@ impl Attempt {
     /// What the job can get of a shard now.
     fn opened(&self, shard: ShardId, node: &impl Shards, now: Now) -> Option<Opened> {
         let member = self.members.get(&shard).filter(|_| !self.lacks(shard, node, now))?;
-        let Some(locked) = member.locked else {
+        let Some(mut locked) = member.locked else {
             let range = node.table()?.shard(shard)?.range;
             return self.error_of(shard, node, now).map(|error| Opened::Unavailable(range, error));
         };
+        locked.reserve.is_disk_full = node.has_full_disks(shard);
         Some(Opened::Locked(shard, locked, member.times, node.group(shard).and_then(|group| base_at(group, &locked))))
     }
 

@@ -58,6 +58,8 @@ pub(crate) trait Shards {
     fn send(&mut self, shard: ShardId, job: TxnId, step: TxnStep);
     /// The error for requests that need this shard, if waiting for it is pointless.
     fn unavailability(&self, shard: ShardId, now: Now) -> Option<OpError>;
+    /// Whether it takes no new data.
+    fn has_full_disks(&self, shard: ShardId) -> bool;
     /// Whether it works on large values.
     fn does_long_work(&self, shard: ShardId, now: MonoTime) -> bool;
     fn out(&mut self) -> &mut Effects;

@@ -430,8 +430,15 @@ impl Participant {
         };
         let (stamp, position, range) = (group.stamp(now), machine.position(), machine.table().range());
         let (wall_offset, used, limits) = (group.state().wall_offset(stamp, now), machine.used(), machine.limits());
-        let locked =
-            LockedShard { position, range, stamp, wall_offset, used, limits, reserve: leader.take_room(request.room) };
+        let locked = LockedShard {
+            position,
+            range,
+            stamp,
+            wall_offset,
+            used,
+            limits,
+            reserve: leader.take_room(group, request.room),
+        };
         let report = TxnReport::locked(locked, machine.script_clock());
         if job.coordinator == group.shard() {
             self.own_ticket = Some(ticket);

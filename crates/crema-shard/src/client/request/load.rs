@@ -23,6 +23,8 @@ pub struct Load {
     pub is_change: bool,
     /// It is a transaction with commands about other connections. The next command can depend on them, too.
     pub has_calls: bool,
+    /// WAIT or WAITAOF. It blocks its connection.
+    pub awaits_copies: bool,
     /// Whether its keys are in several shards, which execute it together.
     pub is_cross_shard: bool,
     /// The shard of its keys, if it is a cross-shard request only to keep the order of its connection.

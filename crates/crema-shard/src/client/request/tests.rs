@@ -73,6 +73,7 @@ impl Rig {
                 own_term: term,
                 replicas: Vec::new(),
                 down: None,
+                disk_room: Default::default(),
                 id: Default::default(),
             }
         };

@@ -176,7 +176,7 @@ impl Whole {
 /// Whether the reply to a single operation says that the shard has refused the request.
 fn refuses_all(ops: OpsRef<'_>, reply: &Reply) -> bool {
     let Reply::Error(error) = *reply else { return false };
-    matches!(error, OpError::WatchedKeyChanged | OpError::TooWide | OpError::Unstaged)
+    matches!(error, OpError::WatchedKeyChanged | OpError::TooWide | OpError::Unstaged | OpError::DiskFull)
         || ops.has_script()
         || ops.iter().any(|op| op.is_limit(error))
 }
