@@ -78,6 +78,9 @@ pub enum CacheError {
     /// [`crate::DistributedCache::failure`].
     #[error("this node has stopped, and nothing was executed: if you did not stop it, failure() returns the reason")]
     Stopped,
+    /// Not executed, because the disks of the shard are full. Free some space on them, or delete keys.
+    #[error("not executed: the disks of the shard are full: free some space on them, or delete keys")]
+    DiskFull,
 }
 
 /// Why a node did not start.

@@ -186,7 +186,7 @@ fn block_on_threads(threads: usize, main: impl Future<Output = Result<(), CliErr
 }
 
 /// Runs the node in this process. A wrong setting is a [`CliError::Usage`]. An error that a later start may cure, such
-/// as an occupied address or a full disk, is a [`CliError::Failed`].
+/// as an occupied address or a failing disk, is a [`CliError::Failed`].
 pub async fn run(args: &StartArgs) -> Result<(), CliError> {
     let config = args.load().map_err(|e| CliError::Usage(e.to_string()))?;
     let logs = crate::cli::logs::start(&config.log, config.log_format).map_err(CliError::Usage)?;
@@ -206,8 +206,12 @@ pub async fn run(args: &StartArgs) -> Result<(), CliError> {
     for warning in &settings.warnings {
         tracing::warn!("{warning}");
     }
+    let can_start = async {
+        occupied::wait_until_free(std::slice::from_ref(&config), OCCUPIED_WAIT).await;
+        crate::node::directories::wait_for_room(&settings.node).await;
+    };
     tokio::select! {
-        () = occupied::wait_until_free(std::slice::from_ref(&config), OCCUPIED_WAIT) => {}
+        () = can_start => {}
         _ = stops.next() => return Ok(()),
     }
     let node = Node::start(settings.node).await?;

@@ -103,12 +103,12 @@ impl CheckpointId {
 /// Creates the directory if necessary. Deletes incomplete checkpoints and those not in `named`.
 pub fn open_dir(dir: &Path, named: &[CheckpointId]) -> Result<(), CheckpointError> {
     create_dir(dir).map_err(io_error(dir))?;
-    for name in names(dir)? {
-        if name.ends_with(".ckpt.tmp") {
-            remove(&dir.join(&name))?;
-        }
-    }
+    remove_unfinished(dir)?;
     remove_if(dir, |id| !named.contains(&id))
+}
+
+pub(super) fn remove_unfinished(dir: &Path) -> Result<(), CheckpointError> {
+    names(dir)?.iter().filter(|name| name.ends_with(".ckpt.tmp")).try_for_each(|name| remove(&dir.join(name)))
 }
 
 /// Deletes the replica's checkpoints that are older than `newest`.

@@ -28,8 +28,8 @@ const VERSION: u8 = 3;
 const MAX_IDENTITY_BYTES: u64 = 64 * 1024;
 /// Maximum bytes of a cluster name.
 pub const MAX_CLUSTER_NAME_BYTES: usize = 1024;
-const LOG: &str = "log";
-const CHECKPOINTS: &str = "checkpoints";
+pub(super) const LOG: &str = "log";
+pub(super) const CHECKPOINTS: &str = "checkpoints";
 const LOST_PREFIX: &str = "lost-";
 
 /// What a data directory stores.

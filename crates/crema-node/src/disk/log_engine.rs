@@ -18,6 +18,7 @@ use super::log_reader::LogReader;
 use super::marker::{self, Marker};
 use super::recovery::{FoundReplica, OlderWrites, Recovery};
 use super::segment::{self, Head, RESERVED, State, entry_bytes, fingerprint, path};
+use super::space::SpaceMeter;
 use super::{create_dir, create_file, open, sync_dir};
 use bytes::Bytes;
 use raft::eraftpb::{Entry, HardState};
@@ -26,11 +27,14 @@ use std::fs::File;
 use std::io::{self, Write};
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 /// Maximum bytes of `meta`.
 pub const MAX_META_BYTES: usize = 9 * 1024 * 1024;
 /// A larger buffer is freed after its write.
 const MAX_SPARE_BUFFER_BYTES: usize = 1 << 20;
+/// The free space is measured after this part of a segment.
+const MEASURED_PARTS: u64 = 32;
 
 /// Changes of one replica, stored completely or not at all.
 #[derive(Clone, Debug, Default)]
@@ -113,16 +117,16 @@ pub struct RecoveredLog {
 /// Sizes of the log in bytes.
 #[derive(Clone, Copy, Debug)]
 pub struct LogOptions {
-    /// At this size, a new segment starts. The states at the start of a segment do not count. Default 16 MiB.
+    /// At this size, a new segment starts. The states at the start of a segment do not count. Default 8 MiB.
     pub segment_bytes: u64,
     /// The log can have this size beside twice the entries that are needed. Above it, the entries of old segments are
-    /// copied. Default 256 MiB.
+    /// copied. Default 16 MiB.
     pub spare_bytes: u64,
 }
 
 impl Default for LogOptions {
     fn default() -> Self {
-        LogOptions { segment_bytes: 16 << 20, spare_bytes: 256 << 20 }
+        LogOptions { segment_bytes: 8 << 20, spare_bytes: 16 << 20 }
     }
 }
 
@@ -227,8 +231,12 @@ pub struct LogEngine {
     /// Bytes of new writes since old segments were trimmed last.
     since_trim: u64,
     stopped: Option<String>,
+    /// Without it, a full disk is an error.
+    meter: Option<Arc<SpaceMeter>>,
+    /// Bytes that were written since the meter last measured.
+    unmeasured: u64,
     #[cfg(test)]
-    pub(super) faults: std::sync::Arc<super::testing::Faults>,
+    pub(super) faults: Arc<super::testing::Faults>,
 }
 
 impl std::fmt::Debug for LogEngine {
@@ -300,7 +308,7 @@ impl LogEngine {
             marker,
             replicas,
             segments,
-            file: create_segment(dir, last_write + 1)?,
+            file: create_segment(dir, last_write + 1, None)?,
             buffer: Vec::new(),
             states_bytes: 0,
             last_write,
@@ -308,17 +316,24 @@ impl LogEngine {
             fingerprint: combined,
             since_trim: options.segment_bytes,
             stopped: None,
+            meter: None,
+            unmeasured: 0,
             #[cfg(test)]
-            faults: std::sync::Arc::default(),
+            faults: Arc::default(),
         };
         engine.begin_segment();
         // Now a later opening cannot forget what is missing.
         engine.sync().map_err(|e| LogError::Io(e.to_string()))?;
         engine.marker.sync().map_err(io)?;
         // Each opening adds a segment. A node that always ends before its first write must not fill the disk.
-        let trimmed = engine.try_trim().and_then(|()| if engine.buffer.is_empty() { Ok(()) } else { engine.sync() });
-        trimmed.map_err(|e| LogError::Io(e.to_string()))?;
+        engine.try_trim().and_then(|()| engine.sync_if_needed()).map_err(|e| LogError::Io(e.to_string()))?;
         Ok((engine, recovered))
+    }
+
+    /// From now on, writes wait for room, and the meter gets the free space.
+    pub fn set_meter(&mut self, meter: Arc<SpaceMeter>) {
+        meter.measure();
+        self.meter = Some(meter);
     }
 
     /// Writes all batches and syncs once. On success, all are durable.
@@ -337,6 +352,21 @@ impl LogEngine {
     /// Starts a new segment if necessary, and deletes old ones. Call it after each write.
     pub fn trim(&mut self) -> Result<(), LogError> {
         self.unless_stopped(LogEngine::try_trim)
+    }
+
+    /// As [`LogEngine::trim`], but it needs no new writes. Call it some times a second.
+    pub fn shrink(&mut self) -> Result<(), LogError> {
+        self.unless_stopped(|log| {
+            log.sync_if_needed()?;
+            log.since_trim = log.options.segment_bytes;
+            log.try_trim()?;
+            log.meter.iter().for_each(|meter| _ = meter.measure());
+            Ok(())
+        })
+    }
+
+    fn sync_if_needed(&mut self) -> Result<(), LogError> {
+        if self.buffer.is_empty() { Ok(()) } else { self.sync() }
     }
 
     fn unless_stopped(&mut self, f: impl FnOnce(&mut Self) -> Result<(), LogError>) -> Result<(), LogError> {
@@ -438,13 +468,26 @@ impl LogEngine {
         let failed = |what: &str, e: io::Error| LogError::Stopped(format!("{what} the log failed: {e}"));
         #[cfg(test)]
         self.faults.write(&self.file, &self.buffer).map_err(|e| failed("writing", e))?;
-        self.file.write_all(&self.buffer).map_err(|e| failed("writing", e))?;
+        let (meter, mut unwritten) = (self.meter.as_deref(), &self.buffer[..]);
+        while !unwritten.is_empty() {
+            match with_room(meter, || self.file.write(unwritten)) {
+                Ok(0) => return Err(failed("writing", io::ErrorKind::WriteZero.into())),
+                Ok(bytes) => unwritten = &unwritten[bytes..],
+                Err(e) if e.kind() == io::ErrorKind::Interrupted => {}
+                Err(e) => return Err(failed("writing", e)),
+            }
+        }
         #[cfg(test)]
         self.faults.sync().map_err(|e| failed("syncing", e))?;
         // Never repeat a failed sync: the kernel may have dropped the data and would report success.
         self.file.sync_data().map_err(|e| failed("syncing", e))?;
-        self.marker.record(self.last_write).map_err(|e| failed("writing the end of", e))?;
+        with_room(meter, || self.marker.record(self.last_write)).map_err(|e| failed("writing the end of", e))?;
         self.synced = self.last_write;
+        self.unmeasured += self.buffer.len() as u64;
+        if let Some(meter) = meter.filter(|_| self.unmeasured >= self.options.segment_bytes / MEASURED_PARTS) {
+            meter.measure();
+            self.unmeasured = 0;
+        }
         self.buffer.clear();
         self.buffer.shrink_to(MAX_SPARE_BUFFER_BYTES);
         Ok(())
@@ -464,7 +507,7 @@ impl LogEngine {
             return Ok(());
         }
         if self.newest_segment().bytes >= self.states_bytes + self.options.segment_bytes {
-            self.file = create_segment(&self.dir, self.last_write + 1)?;
+            self.file = create_segment(&self.dir, self.last_write + 1, self.meter.as_deref())?;
             self.begin_segment();
             // The states in older segments are needed until the next sync.
             return Ok(());
@@ -488,7 +531,11 @@ impl LogEngine {
         }
         // Each start creates a segment. Without a minimum, there could be many small ones.
         let used: u64 = self.segments.iter().map(|s| s.bytes.max(self.options.segment_bytes / 16)).sum();
-        if used > self.options.spare_bytes + 2 * needed.values().sum::<u64>() { self.copy_oldest() } else { Ok(()) }
+        let is_too_large = used > self.options.spare_bytes + 2 * needed.values().sum::<u64>();
+        // A copy that waits for room would delay votes.
+        let copied = needed.values().next().copied().unwrap_or(0);
+        let fits = || super::space::measure(&self.dir).is_none_or(|space| space.fits_chunk(copied));
+        if is_too_large && fits() { self.copy_oldest() } else { Ok(()) }
     }
 
     /// Copies all needed entries of the oldest segment to the newest one.
@@ -547,7 +594,15 @@ impl LogEngine {
     }
 }
 
-fn create_segment(dir: &Path, first: u64) -> Result<File, LogError> {
+fn with_room<T>(meter: Option<&SpaceMeter>, mut write: impl FnMut() -> io::Result<T>) -> io::Result<T> {
+    match meter {
+        Some(meter) => meter.with_room(write),
+        None => write(),
+    }
+}
+
+fn create_segment(dir: &Path, first: u64, meter: Option<&SpaceMeter>) -> Result<File, LogError> {
     let path = path(dir, first);
-    create_file(&path).and_then(|file| sync_dir(dir).map(|()| file)).map_err(|e| LogError::io(path.display(), &e))
+    let file = with_room(meter, || create_file(&path));
+    file.and_then(|file| sync_dir(dir).map(|()| file)).map_err(|e| LogError::io(path.display(), &e))
 }

@@ -10,7 +10,7 @@ use super::log_error::LogError;
 use crate::clock;
 use crate::observe::SharedHistogram;
 use crema_core::MonoTime;
-use crossbeam::channel::{Receiver, Sender, unbounded};
+use crossbeam::channel::{Receiver, RecvTimeoutError, Sender, unbounded};
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -24,6 +24,8 @@ pub const MAX_QUEUED_BATCHES: usize = 64 * 1024;
 pub const MAX_QUEUED_BYTES: usize = 64 << 20;
 /// Maximum bytes written before a sync. One batch may exceed it.
 pub const MAX_SYNC_BYTES: usize = 8 << 20;
+/// So often, the writer deletes what checkpoints have made useless, and measures the free space.
+const SHRINK_PERIOD: Duration = Duration::from_millis(200);
 
 /// A batch was not accepted and is returned.
 #[derive(Debug, thiserror::Error)]
@@ -100,10 +102,19 @@ impl LogWriter {
 
     /// Queues a batch, or returns it if the queue is full or closed.
     pub fn submit(&self, batch: Batch) -> Result<(), SubmitError> {
+        self.submit_within(batch, MAX_QUEUED_BYTES, MAX_QUEUED_BATCHES)
+    }
+
+    /// The same with twice the limits, for the last batches of a node that has found its disk full.
+    pub fn submit_extra(&self, batch: Batch) -> Result<(), SubmitError> {
+        self.submit_within(batch, 2 * MAX_QUEUED_BYTES, 2 * MAX_QUEUED_BATCHES)
+    }
+
+    fn submit_within(&self, batch: Batch, max_bytes: usize, max_batches: usize) -> Result<(), SubmitError> {
         let Some(queue) = &self.queue else { return Err(SubmitError::Closed(batch)) };
         let bytes: usize = 64 + batch.writes.iter().map(|w| w.approximate_bytes()).sum::<usize>();
         let before = self.stats.waiting.fetch_add(bytes, Ordering::Relaxed);
-        if before > 0 && before + bytes > MAX_QUEUED_BYTES || queue.len() >= MAX_QUEUED_BATCHES {
+        if before > 0 && before + bytes > max_bytes || queue.len() >= max_batches {
             self.stats.waiting.fetch_sub(bytes, Ordering::Relaxed);
             return Err(SubmitError::Full(batch));
         }
@@ -146,7 +157,17 @@ struct Worker {
 
 impl Worker {
     fn run(&mut self, done: &impl Fn(Result<u64, String>)) -> Result<(), LogError> {
-        while let Ok(first) = self.jobs.recv() {
+        let mut shrunk_at = clock::mono();
+        loop {
+            if clock::mono().since(shrunk_at) >= SHRINK_PERIOD {
+                self.engine.shrink()?;
+                shrunk_at = clock::mono();
+            }
+            let first = match self.jobs.recv_timeout(SHRINK_PERIOD) {
+                Ok(first) => first,
+                Err(RecvTimeoutError::Timeout) => continue,
+                Err(RecvTimeoutError::Disconnected) => return Ok(()),
+            };
             let mut bytes = first.bytes;
             let mut batches = vec![first.batch];
             while bytes < MAX_SYNC_BYTES
@@ -165,7 +186,6 @@ impl Worker {
             done(Ok(batches.last().map_or(0, |b| b.number)));
             self.engine.trim()?;
         }
-        Ok(())
     }
 
     fn count(&self, batches: &[Batch], bytes: usize, nanos: u64) {

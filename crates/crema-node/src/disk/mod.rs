@@ -18,7 +18,7 @@
 //!
 //! - Data read equals the data written, or opening fails with a reason.
 //! - After a successful opening, no durable write is missing, except of retired replicas.
-//! - Nothing is written after a failed write or sync.
+//! - Nothing is written after a failed write or sync. A write that finds no room has not failed, see `space.rs`.
 //!
 //! `driver::storage` and `driver::data_on_disk` decide what a node does about damaged files.
 
@@ -34,6 +34,7 @@ pub(crate) mod marker;
 mod open;
 mod recovery;
 mod segment;
+pub(crate) mod space;
 
 pub use checkpoint::{CheckpointError, CheckpointId, CheckpointReader, CheckpointWriter};
 pub use directory::{DataDir, DirError, Identity, Mode};
@@ -41,6 +42,7 @@ pub use log_engine::{Batch, LogEngine, LogOptions, LogWrite, RecoveredLog, Recov
 pub use log_error::LogError;
 pub use log_reader::LogReader;
 pub use log_writer::{LogStats, LogWriter, SubmitError};
+pub use space::SpaceMeter;
 
 use rustix::fs::{FlockOperation, flock};
 use std::fs::{DirBuilder, File};
@@ -78,6 +80,21 @@ pub(crate) fn is_locked(dir: &Path) -> bool {
     let is_held = |file| flock(file, FlockOperation::NonBlockingLockShared) == Err(rustix::io::Errno::WOULDBLOCK);
     // A process that ends releases them one after the other.
     ["lock", "log/synced"].into_iter().any(|name| File::open(dir.join(name)).is_ok_and(is_held))
+}
+
+/// Of the log and the checkpoints in this data directory.
+#[cfg(feature = "cli")]
+pub(crate) fn used_bytes(dir: &Path) -> u64 {
+    let folders = [directory::LOG, directory::CHECKPOINTS].map(|name| std::fs::read_dir(dir.join(name)));
+    folders.into_iter().flatten().flatten().filter_map(|file| Some(file.ok()?.metadata().ok()?.len())).sum()
+}
+
+/// Deletes the checkpoints that an earlier process has not finished, unless it still runs.
+pub(crate) fn remove_unfinished(dir: &Path) {
+    if !is_locked(dir) {
+        // The start reports a directory that cannot be used.
+        let _ = checkpoint::remove_unfinished(&dir.join(directory::CHECKPOINTS));
+    }
 }
 
 /// Makes changed names in a directory durable.

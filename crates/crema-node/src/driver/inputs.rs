@@ -36,6 +36,15 @@ pub enum Input {
         /// The chunk.
         seq: u32,
     },
+    /// See [`crema_shard::Input::CheckpointDropped`].
+    CheckpointDropped {
+        /// The shard.
+        shard: ShardId,
+        /// The replica.
+        replica: ReplicaId,
+        /// The file.
+        file: u64,
+    },
     /// From a thread that runs scripts.
     JobDone(JobId, Option<JobResult>),
     JobAsks(JobId, Question),

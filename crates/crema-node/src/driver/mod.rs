@@ -493,6 +493,9 @@ impl<E: HostInterface> Loop<E> {
             Input::CheckpointWritten { shard, replica, file, seq } => {
                 self.host.handle(now, HostInput::CheckpointWritten { shard, replica, file, seq });
             }
+            Input::CheckpointDropped { shard, replica, file } => {
+                self.host.handle(now, HostInput::CheckpointDropped { shard, replica, file });
+            }
             Input::JobAsks(id, question) => self.host.handle(now, HostInput::JobAsks(id, question)),
             Input::JobWorks(id) => self.host.handle(now, HostInput::JobWorks(id)),
             Input::JobDone(id, result) => self.host.handle(now, HostInput::JobDone(id, result)),
@@ -607,6 +610,9 @@ impl<E: HostInterface> Loop<E> {
         let updates = storage.take_updates();
         if let Some(number) = updates.durable {
             self.host.handle(clock::now(), HostInput::Persisted(number));
+        }
+        if let Some(space) = updates.space {
+            self.host.handle(clock::now(), HostInput::DiskSpace(space));
         }
         if let Some(why) = updates.failure {
             tracing::error!(%why, "this node cannot write to its disk, and stops");

@@ -12,19 +12,20 @@
 //! The driver waits only while the queue of the log writer is full, never for a sync. The log writer never waits for
 //! the driver. The checkpoint thread may, so the driver never waits for that thread.
 //!
-//! A failed write stops the node: the file contents are unknown, and a second fsync may not report the error again.
+//! A failed write stops the node: the file contents are unknown, and a second fsync may not report the error again. On a
+//! full disk, the log waits for room, and a checkpoint is deleted.
 
 use crate::clock;
 use crate::disk::checkpoint::{self, CheckpointError, CheckpointWriter};
 use crate::disk::{
     Batch, CheckpointId, DataDir, DirError, Identity, LogEngine, LogError, LogOptions, LogStats, LogWriter, Mode,
-    SubmitError,
+    SpaceMeter, SubmitError, space,
 };
 use crate::driver::data_on_disk::DataOnDisk;
 use crate::driver::{Input, Inputs};
 use crema_core::{NodeId, ReplicaId};
 use crema_shard::host::DISK_TIMEOUT;
-use crema_shard::{CheckpointWrite, PersistBatch};
+use crema_shard::{CheckpointWrite, DiskSpace, PersistBatch};
 use crossbeam::channel::{Receiver, Sender, unbounded};
 use std::collections::{HashMap, VecDeque};
 use std::path::{Path, PathBuf};
@@ -33,7 +34,9 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-const MIN_SPARE_LOG_BYTES: u64 = 64 << 20;
+/// A small disk has smaller segments than usual: this part of it, but at least [`LEAST_SEGMENT_BYTES`].
+const SEGMENT_PARTS: u64 = 32;
+const LEAST_SEGMENT_BYTES: u64 = 256 * 1024;
 const QUEUE_WAIT: Duration = Duration::from_micros(200);
 
 /// An open data directory.
@@ -61,8 +64,8 @@ pub enum StorageError {
 }
 
 impl Opened {
-    /// Opens or creates the data directory and checks its log, which can take minutes. Half of `log_bytes` becomes
-    /// [`LogOptions::spare_bytes`].
+    /// Opens or creates the data directory and checks its log, which can take minutes. `log_bytes` is the setting
+    /// `checkpoint_log_bytes`.
     ///
     /// Damage is logged and is not an error. If the log is damaged, `draw` returns the node's new incarnation.
     pub fn open(
@@ -72,9 +75,12 @@ impl Opened {
         log_bytes: u64,
         draw: impl Fn() -> Result<u128, String>,
     ) -> Result<Opened, StorageError> {
-        let options = LogOptions { spare_bytes: (log_bytes / 2).max(MIN_SPARE_LOG_BYTES), ..LogOptions::default() };
         let disk = |reason: String| StorageError::Disk { path: path.to_owned(), reason };
         let (mut dir, _) = DataDir::open(path, node.0, cluster, Mode::Durable)?;
+        let of_disk = space::measure(path).map_or(u64::MAX, |space| space.size / SEGMENT_PARTS);
+        let segment_bytes =
+            LogOptions::default().segment_bytes.min(of_disk.min(log_bytes / 2).max(LEAST_SEGMENT_BYTES));
+        let options = LogOptions { segment_bytes, spare_bytes: 2 * segment_bytes };
         let missing = || disk("it contains no log".to_owned());
         let (log, checkpoints) = (dir.log_dir().ok_or_else(missing)?, dir.checkpoint_dir().ok_or_else(missing)?);
         let failed = |e: LogError| disk(e.to_string());
@@ -119,7 +125,7 @@ impl Opened {
     ///
     /// # Errors
     /// The system cannot start a thread.
-    pub fn start(self, inputs: Inputs) -> Result<(Storage, Arc<Mutex<DataDir>>), String> {
+    pub fn start(mut self, inputs: Inputs) -> Result<(Storage, Arc<Mutex<DataDir>>), String> {
         let dir = self.dir.checkpoint_dir().ok_or("the data directory has no checkpoints")?;
         let shared = Arc::new(Shared::default());
         let (results, wake) = (shared.clone(), inputs.clone());
@@ -131,9 +137,13 @@ impl Opened {
             // If the channel is full, the driver is awake and checks the results in each round.
             let _ = wake.try_send(Input::StorageUpdated);
         };
+        let wake = inputs.clone();
+        let meter = Arc::new(SpaceMeter::new(dir.clone(), move || _ = wake.try_send(Input::StorageUpdated)));
+        self.engine.set_meter(meter.clone());
         let log = LogWriter::start(self.engine, done).map_err(|e| e.to_string())?;
         let (checkpoints, jobs) = unbounded();
-        let worker = CheckpointThread { dir, files: HashMap::new(), shared: shared.clone(), inputs };
+        let worker =
+            CheckpointThread { dir, files: HashMap::new(), shared: shared.clone(), meter: meter.clone(), inputs };
         let thread = std::thread::Builder::new()
             .name("crema-checkpoints".to_owned())
             .spawn(move || worker.run(&jobs))
@@ -143,6 +153,7 @@ impl Opened {
             checkpoints: Some(checkpoints),
             thread: Some(thread),
             shared,
+            meter,
             reported: 0,
             new_checkpoints: VecDeque::new(),
             removed_replicas: VecDeque::new(),
@@ -169,6 +180,8 @@ impl Shared {
 pub(crate) struct Updates {
     /// Batches up to this number are durable. `None` if unchanged.
     pub durable: Option<u64>,
+    /// `None` if unchanged.
+    pub space: Option<DiskSpace>,
     pub failure: Option<String>,
 }
 
@@ -179,6 +192,7 @@ pub struct Storage {
     checkpoints: Option<Sender<Job>>,
     thread: Option<JoinHandle<()>>,
     shared: Arc<Shared>,
+    meter: Arc<SpaceMeter>,
     reported: u64,
     /// Once the batch is durable, older checkpoints of the replica can be deleted.
     new_checkpoints: VecDeque<(u64, CheckpointId)>,
@@ -226,7 +240,8 @@ impl Storage {
     fn queue(&mut self, mut batch: Batch, timeout: Duration) {
         let began = clock::mono();
         while let Some(log) = &self.log {
-            match log.submit(batch) {
+            // The host must learn of a full disk. Then it takes no further entries.
+            match if self.meter.log_waits() { log.submit_extra(batch) } else { log.submit(batch) } {
                 Ok(()) => return,
                 Err(SubmitError::Full(back)) => batch = back,
                 // The log writer reports its own failure.
@@ -257,7 +272,7 @@ impl Storage {
     }
 
     pub(crate) fn take_updates(&mut self) -> Updates {
-        let mut updates = Updates::default();
+        let mut updates = Updates { space: self.meter.take_change(), ..Updates::default() };
         let durable = self.shared.durable.load(Ordering::Acquire);
         if durable > self.reported {
             self.reported = durable;
@@ -284,6 +299,7 @@ impl Storage {
 
 impl Drop for Storage {
     fn drop(&mut self) {
+        self.meter.stop_waiting();
         // Writes and syncs all queued batches.
         if let Some(log) = self.log.take() {
             log.close();
@@ -299,6 +315,7 @@ struct CheckpointThread {
     dir: PathBuf,
     files: HashMap<ReplicaId, (u64, CheckpointWriter)>,
     shared: Arc<Shared>,
+    meter: Arc<SpaceMeter>,
     inputs: Inputs,
 }
 
@@ -306,10 +323,7 @@ impl CheckpointThread {
     fn run(mut self, jobs: &Receiver<Job>) {
         for job in jobs {
             let done = match job {
-                Job::Write(w) => {
-                    let (shard, replica, file, seq) = (w.shard, w.replica, w.file, w.seq);
-                    self.write(w).map(|()| Some((shard, replica, file, seq)))
-                }
+                Job::Write(w) => self.take_chunk(&w).map(Some),
                 Job::DeleteOlder(id) => checkpoint::keep_from(&self.dir, id).map(|()| None),
                 Job::DeleteAll(replica) => {
                     self.files.remove(&ReplicaId(replica));
@@ -317,10 +331,9 @@ impl CheckpointThread {
                 }
             };
             match done {
-                Ok(None) => {}
-                Ok(Some((shard, replica, file, seq))) => {
-                    let written = Input::CheckpointWritten { shard, replica, file, seq };
-                    if self.inputs.send(written).is_err() {
+                Ok(None) => _ = self.meter.measure(),
+                Ok(Some(report)) => {
+                    if self.inputs.send(report).is_err() {
                         return;
                     }
                 }
@@ -333,16 +346,32 @@ impl CheckpointThread {
         }
     }
 
-    fn write(&mut self, w: CheckpointWrite) -> Result<(), CheckpointError> {
-        if w.seq == 0 {
+    /// Returns the report for the host.
+    fn take_chunk(&mut self, w: &CheckpointWrite) -> Result<Input, CheckpointError> {
+        let CheckpointWrite { shard, replica, file, seq, .. } = *w;
+        if seq == 0 {
             // Dropping an unfinished writer deletes its file.
-            self.files.remove(&w.replica);
+            self.files.remove(&replica);
+        }
+        match self.meter.measure().fits_chunk(w.chunk.len() as u64).then(|| self.write(w)) {
+            Some(Ok(true)) => return Ok(Input::CheckpointWritten { shard, replica, file, seq }),
+            Some(Err(CheckpointError::Io { source, .. })) if space::is_no_room(&source) => {}
+            Some(Err(error)) => return Err(error),
+            Some(Ok(false)) | None => {}
+        }
+        self.files.retain(|of, (number, _)| (*of, *number) != (replica, file));
+        self.meter.measure();
+        Ok(Input::CheckpointDropped { shard, replica, file })
+    }
+
+    /// Returns whether the file still exists.
+    fn write(&mut self, w: &CheckpointWrite) -> Result<bool, CheckpointError> {
+        if w.seq == 0 {
             let writer = CheckpointWriter::create(&self.dir, w.replica.0, w.index)?;
             self.files.insert(w.replica, (w.file, writer));
         }
         let Some((_, writer)) = self.files.get_mut(&w.replica).filter(|(file, _)| *file == w.file) else {
-            // A newer file has replaced this one.
-            return Ok(());
+            return Ok(false);
         };
         writer.chunk(&w.chunk)?;
         if w.last
@@ -350,7 +379,7 @@ impl CheckpointThread {
         {
             writer.finish()?;
         }
-        Ok(())
+        Ok(true)
     }
 }
 
@@ -382,6 +411,7 @@ mod tests {
             checkpoints: None,
             thread: None,
             shared: shared.clone(),
+            meter: Arc::new(SpaceMeter::new(dir.path().into(), || {})),
             reported: 0,
             new_checkpoints: VecDeque::new(),
             removed_replicas: VecDeque::new(),

@@ -98,6 +98,7 @@ impl HostInterface for Fake {
             HostInput::NodeGone(node) => self.call("gone", node.to_string()),
             HostInput::JobAsks(..) => self.call("asks", String::new()),
             HostInput::JobWorks(_) => self.call("works", String::new()),
+            HostInput::DiskSpace(_) | HostInput::CheckpointDropped { .. } => self.call("disk", String::new()),
             HostInput::MemoryShare(share) => self.call("share", share.to_string()),
             HostInput::Tick { .. } => {
                 self.call("tick", String::new());
@@ -631,6 +632,7 @@ fn real_node(node: u64, members: &[u64]) -> RealNode {
         read_mode: crema_shard::ReadMode::Lease,
         snapshot_chunk_bytes: 1024,
         checkpoint_log_bytes: None,
+        min_replicas_to_write: None,
         auto_voters: crema_shard::AutoVoters::default(),
         memory: crema_shard::MemoryOptions::default(),
         uuid: None,

@@ -329,7 +329,7 @@ impl Entry<'_> {
                 Ok(Some(guard)) => break Some(guard),
                 Ok(None) => {}
                 // The value cannot be stored either, but callers still need it.
-                Err(CacheError::MemoryFull) if load.lease == LOADER_LEASE => break None,
+                Err(CacheError::MemoryFull | CacheError::DiskFull) if load.lease == LOADER_LEASE => break None,
                 // A node that is about to stop takes no locks. Without one, `invalidate` could miss a stored value.
                 Err(CacheError::Stopped) if load.lease == LOADER_LEASE => {
                     return run(key, loader).await.map_err(LoadError::Loader);

@@ -422,6 +422,13 @@ fn host_samples(status: &HostStatus, into: &mut Vec<Sample>) {
             status.commit_times,
         ),
     ]);
+    if let Some(disk) = status.disk {
+        into.extend([
+            gauge("disk_free_bytes", "Free space of the file system with the data directory", disk.space.free as f64),
+            gauge("disk_size_bytes", "Size of the file system with the data directory", disk.space.size as f64),
+            gauge("disk_reserve_bytes", "With less free space, the disk counts as full", disk.reserve as f64),
+        ]);
+    }
     for row in type_rows(types_led(status)) {
         let help = "Keys of this type in the shards that this node leads";
         into.push(gauge("type_keys", help, row.keys as f64).with("type", &row.name));

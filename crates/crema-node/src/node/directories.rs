@@ -1,11 +1,17 @@
 //! Opens the node's data directory or state directory.
 
-use crate::disk::{DataDir, DirError, Mode};
+use crate::disk::{DataDir, DirError, Mode, space};
 use crate::driver::storage::{Opened, StorageError};
 use crate::node::StartError;
 use crate::node::config::NodeConfig;
 use std::io::ErrorKind;
 use std::path::Path;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+/// How often a start looks for room on a full disk.
+const ROOM_CHECK: Duration = Duration::from_millis(200);
+const CHECKS_PER_WARNING: u64 = 150;
 
 pub(crate) fn draw_incarnation() -> Result<u128, String> {
     random().map(u128::from_le_bytes).map_err(|e| e.to_string())
@@ -37,7 +43,60 @@ pub(crate) fn directory_error(key: &str, named: Option<&Path>, error: DirError) 
     variant(format!("{key} {} cannot be used: {why}", named.display()))
 }
 
+/// Returns when the data directory has room for a start, or if there is none.
+pub(crate) async fn wait_for_room(config: &NodeConfig) {
+    let Some(path) = &config.data_dir else { return };
+    for attempt in 0_u64.. {
+        let dir = path.clone();
+        let is_full = move || {
+            space::lacks_room_to_start(&dir) && {
+                crate::disk::remove_unfinished(&dir);
+                space::lacks_room_to_start(&dir)
+            }
+        };
+        if !tokio::task::spawn_blocking(is_full).await.unwrap_or(false) {
+            return;
+        }
+        if attempt.is_multiple_of(CHECKS_PER_WARNING) {
+            tracing::warn!(?path, "the disk of data_dir is full: this node starts when you have freed some space");
+        }
+        tokio::time::sleep(ROOM_CHECK).await;
+    }
+}
+
+/// Other files can take the room while the node reads its log. Then it begins again.
 pub(crate) async fn open_storage(config: &NodeConfig) -> Result<Option<Opened>, StartError> {
+    loop {
+        wait_for_room(config).await;
+        match try_to_open_storage(config).await {
+            Err(StartError::Failed(_)) if config.data_dir.as_deref().is_some_and(space::lacks_room_to_start) => {
+                tokio::time::sleep(ROOM_CHECK).await;
+            }
+            result => return result,
+        }
+    }
+}
+
+/// Stores the identity of the node's cluster. On a full disk, it waits for room.
+pub(super) async fn remember_cluster(dir: Arc<Mutex<DataDir>>, uuid: u128, generation: u32) -> Result<(), DirError> {
+    let mut has_warned = false;
+    loop {
+        let dir = dir.clone();
+        let store = move || dir.lock().unwrap_or_else(PoisonError::into_inner).set_cluster(uuid, generation);
+        let unfinished = |error| Err(DirError::Io { path: "identity".into(), source: std::io::Error::other(error) });
+        match tokio::task::spawn_blocking(store).await.unwrap_or_else(unfinished) {
+            Err(DirError::Io { source, .. }) if space::is_no_room(&source) => {
+                if !std::mem::replace(&mut has_warned, true) {
+                    tracing::warn!("the disk is full: this node waits for room to store the identity of its cluster");
+                }
+                tokio::time::sleep(ROOM_CHECK).await;
+            }
+            result => return result,
+        }
+    }
+}
+
+async fn try_to_open_storage(config: &NodeConfig) -> Result<Option<Opened>, StartError> {
     let Some(path) = config.data_dir.clone() else { return Ok(None) };
     let (node, cluster) = (config.node_id, config.cluster.clone());
     let log_bytes = config.checkpoint_log_bytes;

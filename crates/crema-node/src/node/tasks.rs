@@ -66,15 +66,10 @@ pub(super) async fn follow_events(
             NodeEvent::Joined { uuid, generation, bootstrapped } => {
                 let how = if bootstrapped { "bootstrapped" } else { "joined" };
                 tracing::debug!("node {node} has {how} cluster {} {uuid}", watch.facts.cluster);
-                if let Some(dir) = data_dir.clone() {
-                    let kept = tokio::task::spawn_blocking(move || {
-                        dir.lock().unwrap_or_else(PoisonError::into_inner).set_cluster(uuid.0, generation)
-                    });
-                    match kept.await {
-                        Ok(Ok(())) => {}
-                        Ok(Err(e)) => watch.fail(e.to_string(), super::directories::is_wrong_setting(&e)),
-                        Err(e) => watch.fail(format!("cannot store the cluster's identity: {e}"), false),
-                    }
+                if let Some(dir) = data_dir.clone()
+                    && let Err(e) = super::directories::remember_cluster(dir, uuid.0, generation).await
+                {
+                    watch.fail(e.to_string(), super::directories::is_wrong_setting(&e));
                 }
             }
             NodeEvent::Admit(node) => update_addresses(&book, &peers, |book| book.admit(node)),

@@ -6,9 +6,10 @@
 
 use super::overview::{Event, EventKind, Problem};
 use crema_core::{MonoTime, NodeId, Now};
+use crema_shard::host::DiskStatus;
 use crema_shard::limits::MAX_SHARDS;
 use crema_shard::shape::{Goal, has_few_ids};
-use crema_shard::{RoutingView, ShardRoute, Standing};
+use crema_shard::{DiskRoom, RoutingView, ShardRoute, Standing};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -67,6 +68,9 @@ pub(crate) const FEW_SHARD_IDS: Kind =
     state("few-shard-ids", 0, "Choose a number of shards that stays: `crema shards set-count N`.");
 pub(crate) const MEMORY_FULL: Kind =
     critical(state("memory-full", 900, "Delete keys, raise `max_memory`, or set `eviction`."));
+pub(crate) const DISK_FULL: Kind =
+    critical(state("disk-full", 0, "Free some space, enlarge the disk, or delete keys. No restart is needed."));
+pub(crate) const DISK_LOW: Kind = state("disk-low", 4900, "Free some space, or enlarge the disk.");
 pub(crate) const LONG_SCRIPT: Kind =
     incident("long-script", "Find it among the slow commands, and let it do less. `SCRIPT KILL` stops it.");
 pub(crate) const NODE_DOWN: Kind =
@@ -110,12 +114,13 @@ pub(crate) const NO_DISK: Kind = state(
 );
 
 /// The worst first.
-pub(crate) const KINDS: [&Kind; 25] = [
+pub(crate) const KINDS: [&Kind; 27] = [
     &SHARDS_LOST,
     &NO_MAJORITY,
     &LOST_WRITES,
     &REPLICA_FAULT,
     &MEMORY_FULL,
+    &DISK_FULL,
     &CERTIFICATE_EXPIRED,
     &NODE_DOWN,
     &BROKEN_LINK,
@@ -125,6 +130,7 @@ pub(crate) const KINDS: [&Kind; 25] = [
     &CHANGE_WAITS,
     &VOTER_WITHOUT_DISK,
     &NO_DISK,
+    &DISK_LOW,
     &BACKUP_FAILED,
     &EXPIRY_PAUSED,
     &SLOW_DISK,
@@ -270,6 +276,24 @@ pub(crate) fn in_view(view: &RoutingView) -> Vec<Finding> {
     }
     findings.extend(few_shard_ids(view.this, view.lineage.ids(), view.shape.goal));
     findings
+}
+
+/// Of this node.
+pub(crate) fn of_disk(view: &RoutingView, disk: DiskStatus) -> Option<Finding> {
+    let megabytes = |bytes: u64| bytes as f64 / f64::from(1 << 20);
+    let (node, free, reserve) = (view.this, megabytes(disk.space.free), megabytes(disk.reserve));
+    let sizes = format!("{free:.1} MB are free, and it needs a reserve of {reserve:.1} MB");
+    let effect = match view.shards.iter().filter(|shard| shard.disk_room.is_full()).count() {
+        0 => "Its replicas get no further writes".to_owned(),
+        shards => format!("Writes fail with MISCONF in {}", counted(shards, "shard")),
+    };
+    match disk.room {
+        DiskRoom::Enough => None,
+        DiskRoom::Low => Some(DISK_LOW.found(node, format!("The disk of node {node} is nearly full: {sizes}."))),
+        DiskRoom::Reserve | DiskRoom::Exhausted => {
+            Some(DISK_FULL.found(node, format!("The disk of node {node} is full: {sizes}. {effect}.")))
+        }
+    }
 }
 
 /// For a cluster that has used so many ids.

@@ -55,6 +55,7 @@ pub(crate) fn found(reply: Reply) -> Result<Option<Bytes>> {
 pub(crate) fn unexpected(reply: &Reply) -> CacheError {
     match reply {
         Reply::Error(OpError::OutOfMemory) => CacheError::MemoryFull,
+        Reply::Error(OpError::DiskFull) => CacheError::DiskFull,
         Reply::Error(OpError::InvalidExpire) => {
             CacheError::Invalid("ttl is too long: for a value that does not expire, use put".to_owned())
         }

@@ -145,15 +145,28 @@ pub(super) async fn disk(config: &Config) -> Vec<Check> {
     if config.data_dir.is_none() {
         return vec![Check::ok("disk", format!("The node can write to {shown}."))];
     }
-    // The log, and new checkpoints of all data.
-    let needed = config.checkpoint_log_bytes.0 + config.max_memory.map_or(0, |size| size.0);
-    let space = if free >= needed {
-        Check::ok("disk space", format!("{} are free.", bytes(free)))
-    } else {
-        let what = format!("{} are free, but log and checkpoints can need {} or more.", bytes(free), bytes(needed));
-        Check::warning("disk space", what, "Free some space, or move data_dir to a larger disk.")
-    };
-    vec![sync_time("disk", &format!("in {shown}"), sync.as_micros() as u64), space]
+    let used = config.data_dir.as_deref().map_or(0, crate::disk::used_bytes);
+    let data =
+        config.max_memory.map(|size| crema_shard::cluster::budget::data_limit(size.0)).filter(|limit| *limit > 0);
+    let bound = |data| crate::disk::space::bound(data, config.checkpoint_log_bytes.0, config.shards);
+    vec![sync_time("disk", &format!("in {shown}"), sync.as_micros() as u64), disk_space((used, free), data, bound)]
+}
+
+/// `bound` returns the space for so many bytes of data. The files that the node already has are a part of it.
+fn disk_space((used, free): (u64, u64), most_data: Option<u64>, bound: impl Fn(u64) -> u64) -> Check {
+    let needed = bound(most_data.unwrap_or(0));
+    let for_data = if most_data.is_some() { "" } else { ", and five times its data, which no max_memory limits" };
+    let what = format!(
+        "{} are free, and the node uses {}. It can need {}{for_data}.",
+        bytes(free),
+        bytes(used),
+        bytes(needed)
+    );
+    // Without a limit, the next checkpoint can be about as large as the present files.
+    match free >= needed.saturating_sub(used) && (most_data.is_some() || free >= needed + used) {
+        true => Check::ok("disk space", what),
+        false => Check::warning("disk space", what, "Free some space, or move data_dir to a larger disk."),
+    }
 }
 
 /// Returns the mean time of a sync, and the free bytes. Leaves no file and no directory behind.
@@ -171,4 +184,22 @@ fn measure(named: &Path) -> io::Result<(Duration, u64)> {
     }
     let (mean, space) = (start.elapsed() / syncs, rustix::fs::fstatvfs(&file)?);
     Ok((mean, space.f_bavail.saturating_mul(space.f_frsize)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cli::doctor::check::Verdict;
+
+    #[test]
+    fn the_disk_must_have_room_for_the_bound_of_the_data() {
+        let check = |used_mb: u64, free_mb: u64, data_mb: Option<u64>| {
+            let bound = |data| crate::disk::space::bound(data, 512 << 20, 16);
+            disk_space((used_mb << 20, free_mb << 20), data_mb.map(|mb| mb << 20), bound)
+        };
+        assert!(check(0, 1_000, Some(100)).what.contains("can need 740"));
+        let checks =
+            [check(400, 340, Some(100)), check(400, 339, Some(100)), check(900, 1_140, None), check(900, 500, None)];
+        assert_eq!(checks.map(|check| matches!(check.result, Verdict::Ok)), [true, false, true, false]);
+    }
 }

@@ -41,6 +41,7 @@ pub(crate) fn error_of(text: &str) -> CacheError {
         "UNKNOWN" => CacheError::OutcomeUnknown,
         "PARTIAL" => CacheError::Partial { reason: reason.trim_start_matches(PARTIAL).to_owned() },
         "OOM" => CacheError::MemoryFull,
+        "MISCONF" => CacheError::DiskFull,
         "WRONGTYPE" => unexpected(&Reply::Error(OpError::WrongType)),
         "MOVED" | "CROSSSLOT" => {
             CacheError::Invalid(format!("{reason}. Connect to redis_addr of the nodes, and not to redis_cluster_addr"))
