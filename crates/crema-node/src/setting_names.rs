@@ -3,15 +3,19 @@
 use crema_shard::message::shared::{Setting, Shared};
 
 /// The settings that the cluster's table can override.
-pub(crate) const OF_CLUSTER: [(&str, Setting); 7] = [
+pub(crate) const OF_CLUSTER: [(&str, Setting); 8] = [
     ("busy-reply-threshold", Setting::ScriptLimit),
     ("lua-time-limit", Setting::ScriptLimit),
     ("maxmemory", Setting::MaxMemory),
     ("maxmemory-policy", Setting::Eviction),
+    ("min-replicas-to-write", Setting::MinReplicas),
     ("notify-keyspace-events", Setting::Notifications),
     ("tcp-keepalive", Setting::Keepalive),
     ("timeout", Setting::IdleTimeout),
 ];
+
+/// Why `min-replicas-to-write` has no higher values.
+pub(crate) const MORE_COPIES: &str = "a majority has each write. For more copies, raise replicas, or use WAIT";
 
 /// The names and values that CONFIG SET has stored in the table, each setting once.
 pub(crate) fn stored(table: &Shared) -> impl Iterator<Item = (&'static str, &str)> {

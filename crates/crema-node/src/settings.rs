@@ -227,6 +227,12 @@ macro_rules! settings { ($define:ident) => { $define! {
     stop_grace_ms: u64 = 10000 { REQUESTS, env = "CREMA_STOP_GRACE_MS", flag = "MS", between(0, 600_000) }
         => stop_grace: Duration = Duration::from_millis(stop_grace_ms);
 
+    /// How many other voters each shard keeps during planned stops: 0 or 1. With 0, the last running node takes writes
+    /// alone, and has their only copy. The default is 1 with data_dir and three or more replicas, and otherwise 0.
+    /// Use the same value on all nodes. CONFIG SET min-replicas-to-write overrides it.
+    min_replicas_to_write: Option<u64> { REQUESTS, env = "CREMA_MIN_REPLICAS_TO_WRITE", flag = "N" }
+        => min_replicas_to_write: Option<u64>;
+
     /// Runs the node in a child process. If the child crashes or is killed, its parent reports that to the other nodes.
     /// They then elect new leaders at once, and not after half a second.
     parent_process: bool = true { REQUESTS, env = "CREMA_PARENT_PROCESS", flag = "BOOL" };
@@ -279,8 +285,8 @@ macro_rules! settings { ($define:ident) => { $define! {
     /// `crema recover` continues the old cluster without its data.
     state_dir: Option<PathBuf> { DISK, env = "CREMA_STATE_DIR", flag = "DIR" } => state_dir: Option<PathBuf>;
 
-    /// With data_dir: growth of the log, for all shards, after which this node writes a checkpoint and shortens the
-    /// log. If there is more data than this, it waits until the log has grown by the size of the data. 16mb to 1tb.
+    /// With data_dir: this node writes checkpoints and shortens its log when that has grown by the size of the data plus a
+    /// sixteenth of this value. It is at most this value, unless there is more data than that. 16mb to 1tb.
     checkpoint_log_bytes: ByteSize = "512mb"
         { DISK, env = "CREMA_CHECKPOINT_LOG_BYTES", flag = "SIZE", between("16mb", "1tb") }
         => checkpoint_log_bytes: u64 = checkpoint_log_bytes.0;

@@ -20,7 +20,8 @@ pub struct ProbeArgs {
     /// HTTP address of the node. Health checks need no TLS and no password.
     #[arg(long, value_name = "HOST:PORT", env = "CREMA_HTTP_ADDR", default_value = "127.0.0.1:8080")]
     pub http_addr: String,
-    /// Ask again until the check passes. For `stop`, it fails if the node does not answer any more.
+    /// Ask again until the check passes. For `stop`, it fails if the node does not answer any more, and it passes if
+    /// all nodes wait like this.
     #[arg(long)]
     pub wait: bool,
     /// The configuration file of a node. Its settings are the defaults of the other flags.
@@ -46,6 +47,7 @@ pub(super) fn probe(args: &ProbeArgs) -> Result<(), CliError> {
         Probe::Live => "/livez",
         Probe::Serve => "/servez",
         Probe::Ready => "/readyz",
+        Probe::Stop if args.wait => "/stopz?wait",
         Probe::Stop => "/stopz",
     };
     // The variable may have the form that other commands need.

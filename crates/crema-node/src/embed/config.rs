@@ -265,8 +265,14 @@ impl CacheConfig {
         self.node.state_dir = Some(dir.into());
         self
     }
-    /// With a data directory: the growth of the log after which the node writes a checkpoint. 16 MiB to 1 TiB, by default
-    /// 512 MiB.
+    /// How many other voters each shard keeps during planned stops: 0 or 1. With 0, the last running node takes writes alone,
+    /// and has their only copy. The default is 1 with a data directory and three or more replicas, and otherwise 0.
+    pub fn with_min_replicas_to_write(mut self, count: u64) -> Self {
+        self.node.min_replicas_to_write = Some(count);
+        self
+    }
+    /// With a data directory: the most growth of the log before the node writes checkpoints, unless the data is larger.
+    /// With little data, they come after a sixteenth of it. 16 MiB to 1 TiB, by default 512 MiB.
     pub fn with_checkpoint_log_bytes(mut self, bytes: u64) -> Self {
         self.node.checkpoint_log_bytes = bytes;
         self

@@ -11,7 +11,7 @@ use crate::http::{live, reason_503, refuse, tunnel};
 use crate::observe::stopping;
 use crate::observe::upgrade::{self, Unfinalised};
 use axum::extract::{DefaultBodyLimit, State};
-use axum::http::{HeaderMap, StatusCode, header};
+use axum::http::{HeaderMap, StatusCode, Uri, header};
 use axum::middleware;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
@@ -50,10 +50,16 @@ pub(crate) async fn servez(State(source): Source) -> Response {
     }
 }
 
-/// Whether the other nodes can continue without this one.
-pub(crate) async fn stopz(State(source): Source) -> Response {
-    let needed =
-        || stopping::as_relay(&source.view()).or_else(|| stopping::still_needed(&source.cluster().borrow().overview()));
+/// Whether the other nodes can continue without this one. With `?wait`, the caller stops the node as soon as it may.
+pub(crate) async fn stopz(State(source): Source, uri: Uri) -> Response {
+    let waits = uri.query() == Some("wait");
+    let needed = || {
+        let cluster = source.cluster();
+        let (overview, wishes) = (cluster.borrow().overview(), cluster.borrow().stop_wishes());
+        let reason = stopping::needed_among(overview, &wishes, waits, stopping::as_relay(&source.view()));
+        let is_early = waits && !source.ask_to_stop(reason.is_some());
+        reason.or_else(|| is_early.then(|| "this node reports its stop to the others first".to_owned()))
+    };
     // A node that has failed is of no use to the others.
     let refusal = source.alive().ok().and_then(|()| live::outdated(&*source).or_else(|| needed().map(reason_503)));
     refusal.unwrap_or_else(|| "can stop\n".into_response())

@@ -23,6 +23,10 @@ pub trait AdminSource: Send + Sync + 'static {
     /// The error names the part that has stopped.
     fn alive(&self) -> Result<(), String>;
     fn draining(&self) -> bool;
+    /// A program waits until it may stop this node. Returns whether it may, and the other nodes know of it.
+    fn ask_to_stop(&self, is_needed: bool) -> bool {
+        !is_needed
+    }
     /// The message if another process uses this node's id.
     fn rivalry(&self) -> Option<String>;
     /// The message if other nodes do not accept this one, for example because of its cluster key.

@@ -10,6 +10,7 @@ use crate::net::credentials::{ClusterSecret, Secret, SecretFiles, TlsFiles};
 pub use crate::resp::shared::cluster_port::ClusterNotifications;
 pub use crate::resp::shared::mode::RedisMode;
 pub use crate::resp::shared::pipeline_order::PipelineOrder;
+use crate::setting_names::MORE_COPIES;
 use crate::settings::{literal, settings};
 pub(crate) use crate::users::AclFile;
 use crema_core::{Incarnation, NodeId};
@@ -276,6 +277,9 @@ impl NodeConfig {
         }
         if !(Duration::from_secs(5)..=Duration::from_secs(86_400)).contains(&self.auto_voters.after) {
             return Err(format!("auto_voters_after must be between 5 s and a day, not {:?}", self.auto_voters.after));
+        }
+        if let Some(count @ 2..) = self.min_replicas_to_write {
+            return Err(format!("min_replicas_to_write must be 0 or 1, not {count}: {MORE_COPIES}"));
         }
         if self.stop_grace > Duration::from_secs(600) {
             return Err(format!("the stop grace must be at most 10 min, not {:?}", self.stop_grace));

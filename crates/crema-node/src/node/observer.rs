@@ -233,7 +233,9 @@ impl Observer {
         let seconds = now.mono.since(before.at).as_secs_f64().max(0.001);
         let per_second = |count: u64| (count as f64 / seconds).round() as u64;
 
-        let mut findings = self.delays(now.mono);
+        let is_disk_full = status.disk.is_some_and(|disk| disk.room.is_full());
+        let mut findings = self.delays(is_disk_full, now.mono);
+        findings.extend(status.disk.and_then(|disk| problems::of_disk(view, disk)));
         findings.extend(self.of_clients(&before));
         findings.extend(self.of_peers(&before, view));
         findings.extend(self.expiry.findings(view.this, now.wall));
@@ -243,7 +245,8 @@ impl Observer {
         findings.extend(self.state.of_restores(status, view.this));
         findings.extend(self.state.of_changes(status, view.this, now.mono));
         // Groups without a leader have a problem of their own.
-        let is_explained = || self.watch.draining() || problems::in_view(view).iter().any(Finding::is_critical);
+        let is_explained =
+            || is_disk_full || self.watch.draining() || problems::in_view(view).iter().any(Finding::is_critical);
         if let Some(reason) = not_ready.filter(|_| !is_explained()) {
             findings.push(problems::NOT_READY.found(view.this, format!("Node {} is not ready: {reason}.", view.this)));
         }
@@ -337,12 +340,13 @@ impl Observer {
             events: events.clone(),
             last_backup_ms: self.front.backups.status().last_ms,
             threads,
+            stop_wish: self.watch.stop_wish.lock().expect("no panic while held").get(now.mono),
             appendix: Some(Appendix { types: types_led(status), blocked_clients: self.front.blocked_clients() }),
         }
     }
 
     /// Pauses of this node, and slow syncs of its disk.
-    fn delays(&self, now: MonoTime) -> Vec<Finding> {
+    fn delays(&self, is_disk_full: bool, now: MonoTime) -> Vec<Finding> {
         let (node, mut findings) = (self.front.node, Vec::new());
         let pause = Duration::from_nanos(self.watch.driver.stats().longest_gap_nanos.swap(0, Relaxed));
         let sync = self.log.as_ref().map_or(Duration::ZERO, |log| log.take_longest_sync(now));
@@ -354,7 +358,7 @@ impl Observer {
                 problems::NODE_PAUSED.found(node, format!("Node {node} did not run for {:.1} s.", pause.as_secs_f64())),
             );
         }
-        if sync >= pause + LONG_DELAY {
+        if sync >= pause + LONG_DELAY && !is_disk_full {
             let what = format!("A disk sync of node {node} took {:.1} s or more.", sync.as_secs_f64());
             findings.push(problems::SLOW_DISK.found(node, what));
         }

@@ -103,6 +103,7 @@ pub(super) fn front_config(
     front.memory = config.memory;
     front.client_memory = clients;
     front.durable = config.data_dir.is_some();
+    front.min_replicas_to_write = config.min_replicas_to_write;
     let (owner, keep) = ((config.cluster.as_str(), config.node_id), config.backup_keep);
     let directory = |path: &std::path::PathBuf| Directory::new(path.clone(), owner, keep, config.backup_interval_s);
     let source = config.restore_from.as_ref().or(config.backup_dir.as_ref()).filter(|_| config.restore_backup);

@@ -199,6 +199,7 @@ impl Stored {
             auto_voters: config.auto_voters,
             least_lent_work: threads::least_lent_work(threads::count(config.threads, config.memory.max_memory)),
             checkpoint_log_bytes: self.storage.as_ref().map(|_| config.checkpoint_log_bytes),
+            min_replicas_to_write: config.min_replicas_to_write,
         })
     }
 }
@@ -343,6 +344,7 @@ impl Core {
             driver: self.driver.clone(),
             membership,
             draining: AtomicBool::new(false),
+            stop_wish: Default::default(),
             drained: watch::channel(false).0,
             failure: watch::channel(None).0,
             rivalry: Mutex::new(None),
@@ -363,7 +365,7 @@ impl Core {
             tokio::spawn(follow_callers(self.book.clone(), self.peers.clone())),
             tokio::spawn(follow_memory(config.bound_resident.then(|| driver.clone()), front.clone())),
             tokio::spawn(crate::backup::directory::schedule(front.backups.clone(), driver.client())),
-            tokio::spawn(crate::backup::copies::watch(front.backups.clone(), driver.client())),
+            tokio::spawn(crate::backup::copied_clusters::watch(front.backups.clone(), driver.client())),
             tokio::spawn(follow_shared(front.clone())),
             tokio::spawn(restore::restore_when_empty(self.program_listener(), self.view_changed.clone())),
         ];

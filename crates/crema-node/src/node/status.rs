@@ -34,6 +34,7 @@ pub(crate) struct Watch {
     pub(super) telemetry: Arc<Telemetry>,
     pub(super) backups: Arc<crate::backup::Backups>,
     pub(super) draining: AtomicBool,
+    pub(super) stop_wish: Mutex<crate::observe::stopping::OwnWish>,
     pub(super) drained: watch::Sender<bool>,
     pub(super) failure: watch::Sender<Option<Failure>>,
     /// The message for the operator while another process uses this node's id.
@@ -87,6 +88,9 @@ impl AdminSource for Watch {
     }
     fn draining(&self) -> bool {
         self.draining.load(Ordering::Relaxed)
+    }
+    fn ask_to_stop(&self, is_needed: bool) -> bool {
+        self.stop_wish.lock().expect("no panic while held").ask(is_needed, crate::clock::mono())
     }
     fn rivalry(&self) -> Option<String> {
         self.rivalry.lock().expect("no panic while held").clone()

@@ -147,6 +147,10 @@ impl Cluster {
         self.reports.get(&node).map(|report| (report.process.version.as_str(), report.commit.as_deref()))
     }
 
+    pub(crate) fn stop_wishes(&self) -> BTreeMap<u64, super::stopping::StopWish> {
+        self.reports.iter().filter_map(|(node, report)| Some((node.0, report.stop_wish?))).collect()
+    }
+
     /// The problems that this node has found, for its metrics.
     pub(crate) fn found_here(&self) -> Vec<Problem> {
         let own = self.reports.get(&self.view.this).into_iter().flat_map(|report| report.problems.clone());

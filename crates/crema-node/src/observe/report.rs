@@ -45,6 +45,9 @@ pub(crate) struct Report {
     /// It follows `commit`.
     #[serde(skip)]
     pub threads: super::overview::ThreadLoad,
+    /// While `crema probe stop --wait` asks the node. It follows `threads`.
+    #[serde(skip)]
+    pub stop_wish: Option<super::stopping::StopWish>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
@@ -71,7 +74,7 @@ impl Report {
         self.appendix.iter().for_each(|appendix| {
             crema_core::wire::put(
                 &mut out,
-                &(appendix, &self.wide, &self.keys, self.last_backup_ms, &self.commit, &self.threads),
+                &(appendix, &self.wide, &self.keys, self.last_backup_ms, &self.commit, &self.threads, self.stop_wish),
             )
         });
         out.into()
@@ -84,8 +87,9 @@ impl Report {
         let (keys, rest) = postcard::take_from_bytes(rest).unwrap_or_default();
         let (last_backup_ms, rest) = postcard::take_from_bytes(rest).unwrap_or_default();
         let (commit, rest) = postcard::take_from_bytes(rest).unwrap_or_default();
-        let threads = postcard::from_bytes(rest).unwrap_or_default();
-        Some(Report { appendix, wide, keys, last_backup_ms, commit, threads, ..report })
+        let (threads, rest) = postcard::take_from_bytes(rest).unwrap_or_default();
+        let stop_wish = postcard::from_bytes(rest).unwrap_or_default();
+        Some(Report { appendix, wide, keys, last_backup_ms, commit, threads, stop_wish, ..report })
     }
 }
 

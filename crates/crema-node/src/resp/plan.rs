@@ -22,7 +22,7 @@ use crate::resp::client::context::{Route, elsewhere, fail, refuse, route, send, 
 pub use crate::resp::client::{ClientState, Context, Joins, Multi, Plan};
 use crate::resp::commands::login::LoginDelayed;
 use crate::resp::commands::transaction::{self, dirty, exec, queue};
-use crate::resp::commands::{acl, backup, changes, clients, local, pubsub, scripts, tracking, watch};
+use crate::resp::commands::{acl, backup, changes, clients, copies, local, pubsub, scripts, tracking, watch};
 use crate::resp::outage;
 use crate::resp::shared::mode;
 use crate::resp::shared::stats::Counts;
@@ -150,6 +150,9 @@ fn decide(ctx: &Context<'_>, state: &mut ClientState, command: &Command<'_>, out
         | Cmd::PubsubNames(_)
         | Cmd::PubsubCount(_)
         | Cmd::PubsubCountPatterns => pubsub::plan(ctx, state, row, args, out),
+        Cmd::Wait | Cmd::Waitaof => {
+            copies::plan(ctx, state, row, args, out).unwrap_or_else(|| for_node(ctx, state, row, args, out))
+        }
         Cmd::ClientTracking => tracking::plan(ctx, state, args, out),
         Cmd::Info if ctx.patient && clients::is_unblocking(state) => Plan::Hold,
         Cmd::Save => backup::save_and_wait(ctx, state, out),
@@ -421,14 +424,17 @@ fn may_join(ctx: &Context<'_>, state: &ClientState, parsed: &Parsed<'_>) -> bool
     } else {
         ctx.joins == Joins::WritesAndReads && follows_writes()
     };
-    fits && state.replies == Replies::On && state.will_read.is_empty()
+    // A full disk can refuse a whole run, also its reads.
+    fits && state.replies == Replies::On && state.will_read.is_empty() && !ctx.view.has_full_disk
 }
 
 /// A message between writes stays in their run.
 fn join_message(ctx: &Context<'_>, state: &mut ClientState, command: &Command<'_>) -> Option<Plan> {
     let is_small = Run::fits(1, command.args.get(1).len() + command.args.get(2).len());
     let shard = ctx.sequencer.shard_for_message(ctx.rule(), ctx.is_followed, ctx.view.epoch);
-    let shard = shard.filter(|_| is_small && ctx.joins != Joins::Nothing && state.replies == Replies::On)?;
+    let shard = shard.filter(|_| {
+        is_small && ctx.joins != Joins::Nothing && state.replies == Replies::On && !ctx.view.has_full_disk
+    })?;
     let (request, _) = pubsub::request(command.row, command.args).ok()?;
     ctx.routing().plain_message(command, &request, shard, &mut state.operation).map(Plan::Join)
 }

@@ -200,11 +200,6 @@ pub(crate) fn info(view: &RoutingView) -> String {
     )
 }
 
-/// How many other replicas have every acknowledged write, on the smallest shard.
-pub(crate) fn quorum_others(view: &RoutingView) -> usize {
-    view.shards.iter().map(|r| r.replicas.len() / 2).min().unwrap_or(0)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -328,7 +323,6 @@ mod tests {
         assert!(info(&empty).starts_with("cluster_state:fail\r\ncluster_slots_assigned:0\r\n"));
         assert_eq!(written(|out| slots(out, Proto::Resp2, &empty, local())), "*0\r\n");
         assert_eq!(nodes(&empty, local()), "");
-        assert_eq!((quorum_others(&view), quorum_others(&empty)), (1, 0));
         assert_eq!(view.epoch, Epoch(7));
     }
 }

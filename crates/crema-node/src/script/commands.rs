@@ -5,7 +5,7 @@ use super::nodes;
 use crate::clock;
 use crate::driver::client::Client;
 use crate::resp::FrontConfig;
-use crate::resp::commands::{info, local, pubsub};
+use crate::resp::commands::{copies, info, local, pubsub};
 use crate::resp::shared::mode::Appearance;
 use crate::users::User;
 use crate::users::refusals::Refusal;
@@ -188,7 +188,7 @@ impl Commands {
                 encode::verbatim(out, command.caller.proto, text.as_bytes());
             }
             Cmd::Wait | Cmd::Waitaof => {
-                self.node().and_then(|(front, driver, _)| Ok(local::wait(front, &driver.view(), args, out)?))?
+                self.node().and_then(|(front, driver, _)| Ok(copies::reply_now(front, &driver.view(), args, out)?))?
             }
             Cmd::Publish(kind) => {
                 let (request, _) = pubsub::request(row, args).map_err(Refused::limit)?;

@@ -28,7 +28,7 @@ pub(super) const SETTINGS: [(&str, &str); 17] = [
 
 /// The beginnings of names, and why Crema's file has nothing for them. The first match counts.
 #[rustfmt::skip]
-const LEFT_OUT: [(&[&str], &str); 18] = [
+const LEFT_OUT: [(&[&str], &str); 19] = [
     (&["sentinel"], "for its clients, set sentinel_addr, sentinel_masters, and sentinel_password_file or sentinel_open"),
     (&["requirepass"], "put the password into a file, and set requirepass_file. Until then, the node has NO PASSWORD"),
     (&["user"], "put these lines into a file, and set acl_file. Until then, these users do not exist"),
@@ -39,6 +39,7 @@ const LEFT_OUT: [(&[&str], &str); 18] = [
     (&["tls-"], "the ports of clients accept TLS 1.2 and 1.3, and cluster_key_file secures those of nodes"),
     (&["save", "append", "aof-", "auto-aof-", "no-appendfsync", "rdb", "dbfilename", "stop-writes", "dir"],
         "with data_dir, each write is on disk before its reply. Without it, data is only in memory"),
+    (&["min-replicas-to-write", "min-slaves-to-write"], "a majority has each write. For planned stops, see min_replicas_to_write"),
     (&["repl", "slave", "master", "min-replicas", "min-slaves", "primary", "cluster-"],
         "each write is replicated. Set initial_members and seeds for a cluster of several nodes"),
     (&["daemonize", "supervised", "pidfile", "logfile", "syslog", "always-show-logo", "set-proc-title", "proc-title"],

@@ -51,6 +51,7 @@ fn the_sample_with_every_key_uncommented_loads_and_equals_the_defaults() {
                     "auto_shards",
                     "node_host",
                     "max_memory",
+                    "min_replicas_to_write",
                     "data_dir",
                     "state_dir",
                     "backup_dir",

@@ -5,6 +5,7 @@ mod locality;
 mod login;
 mod node_settings;
 mod sent_scripts;
+mod written;
 
 pub use context::{Context, Joins, Plan};
 pub(crate) use login::{INVALIDATIONS, Identity, SWITCHES};
@@ -44,6 +45,7 @@ pub struct ClientState {
     /// By a CLIENT KILL in the last transaction. The connection closes after its reply.
     pub(crate) has_killed_itself: bool,
     pub(crate) sent_scripts: SentScripts,
+    pub(crate) written: written::Written,
     /// Channels with patterns, and shard channels.
     pub subscribed: [i64; 2],
     pub(crate) tracking: Option<TrackingOptions>,
@@ -99,6 +101,7 @@ impl ClientState {
             executing: None,
             has_killed_itself: false,
             sent_scripts: SentScripts::default(),
+            written: Default::default(),
             subscribed: [0; 2],
             tracking: None,
             earlier_tracking: None,

@@ -4,16 +4,15 @@ use crate::clock;
 use crate::resp::client::{ClientState, Context, Replies};
 use crate::resp::commands::login::{LoginDelayed, auth, hello};
 use crate::resp::commands::sentinel::Sentinel;
-use crate::resp::commands::{acl, backup, clients, describe, diagnostics, info, settings, tracking};
+use crate::resp::commands::{acl, backup, clients, copies, describe, diagnostics, info, settings, tracking};
+use crate::resp::shared::ListenerKind;
 use crate::resp::shared::mode::{Appearance, NO_CLUSTER};
-use crate::resp::shared::{FrontConfig, ListenerKind};
 use crate::resp::topology;
 use bytes::{Bytes, BytesMut};
 use crema_core::command::{Args, Cmd, Row, parse_i64, table, wrong_arity};
 use crema_core::limits::DATABASES;
 use crema_core::resp::encode::{self, Proto};
 use crema_core::slot_of;
-use crema_shard::RoutingView;
 
 /// Writes the reply. A command that changes the cluster returns its request for [`crema_shard::client::request::Request::change`]
 /// instead.
@@ -61,7 +60,7 @@ pub(crate) fn run(
             b"a client cannot stop a node of the cluster. Stop the node's service, or send SIGTERM to its process",
         ),
         Cmd::Wait | Cmd::Waitaof => {
-            wait(ctx.front, ctx.view, args, out).unwrap_or_else(|text| encode::err(out, text.as_bytes()))
+            copies::reply_now(ctx.front, ctx.view, args, out).unwrap_or_else(|text| encode::err(out, text.as_bytes()))
         }
         Cmd::Info => info(ctx, state, args, out),
         Cmd::Acl(cmd) => return Ok(acl::run(ctx, state, cmd, args, out)),
@@ -210,35 +209,6 @@ pub(crate) fn ping(row: &Row, args: Args<'_>, out: &mut BytesMut) {
         2 => encode::bulk(out, args.get(1)),
         _ => encode::err(out, wrong_arity(row).as_bytes()),
     }
-}
-
-/// WAIT, and WAITAOF with one more argument. A quorum has every acknowledged write, so they do not wait.
-pub(crate) fn wait(
-    front: &FrontConfig,
-    view: &RoutingView,
-    args: Args<'_>,
-    out: &mut BytesMut,
-) -> Result<(), &'static str> {
-    let (number, is_for_disks) = (|i| parse_i64(args.get(i)), args.len() > 3);
-    let first = number(1).ok_or("value is not an integer or out of range")?;
-    if is_for_disks {
-        Some(first)
-            .filter(|local| matches!(local, 0 | 1))
-            .ok_or("value is out of range, value must between 0 and 1")?;
-        number(2).filter(|others| *others >= 0).ok_or("value is out of range, must be positive")?;
-    }
-    if number(args.len() - 1).ok_or("timeout is not an integer or out of range")? < 0 {
-        return Err("timeout is negative");
-    }
-    if is_for_disks && first == 1 && !front.durable {
-        return Err("WAITAOF cannot be used when numlocal is set but appendonly is disabled.");
-    }
-    if is_for_disks {
-        encode::array(out, 2);
-        encode::int(out, front.durable.into());
-    }
-    encode::int(out, if is_for_disks && !front.durable { 0 } else { topology::quorum_others(view) as i64 });
-    Ok(())
 }
 
 /// A node that cannot serve is like a replica without a master.

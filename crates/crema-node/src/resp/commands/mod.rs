@@ -6,6 +6,7 @@ pub(crate) mod backup;
 pub(crate) mod changes;
 mod client_filters;
 pub(crate) mod clients;
+pub(crate) mod copies;
 mod describe;
 mod diagnostics;
 pub(crate) mod info;

@@ -7,7 +7,7 @@ use crate::resp::client::{ClientState, Context, NodeSetting};
 use crate::resp::commands::acl;
 use crate::resp::shared::diagnostics::slow_log;
 use crate::resp::shared::live::script_limit;
-use crate::setting_names::{ENCODINGS, OF_CLUSTER};
+use crate::setting_names::{ENCODINGS, MORE_COPIES, OF_CLUSTER};
 use crate::users::{DEFAULT, refusals};
 use bytes::{Bytes, BytesMut};
 use crema_core::EvictionPolicy;
@@ -15,7 +15,7 @@ use crema_core::command::{Args, check_version, parse_i64};
 use crema_core::glob::glob_match;
 use crema_core::limits::DATABASES;
 use crema_core::resp::encode;
-use crema_core::version::{LogVersion, NOTIFY_VERSION, USERS_VERSION};
+use crema_core::version::{COPIES_VERSION, LogVersion, NOTIFY_VERSION, USERS_VERSION};
 use crema_shard::message::EventClasses;
 use crema_shard::message::shared::{Change, Edits, Name, Setting};
 use std::ops::RangeInclusive;
@@ -35,6 +35,9 @@ fn settings(ctx: &Context<'_>) -> Vec<(&'static str, String)> {
     let backups = front.backups.directory.as_ref();
     let absolute =
         |path: &Path| std::path::absolute(path).ok().filter(|_| in_bucket(path).is_none()).unwrap_or(path.into());
+    let replicas = ctx.view.shards.iter().map(|shard| shard.replicas.len()).max().unwrap_or(0);
+    let min_replicas = front.live.table().number(Setting::MinReplicas).or(front.min_replicas_to_write);
+    let min_replicas = min_replicas.unwrap_or(crema_shard::default_min_replicas_to_write(front.durable, replicas));
     let others = [
         ("acllog-max-len", front.users.refusals.lock().max_len.to_string()),
         ("appendonly", if front.durable { "yes" } else { "no" }.into()),
@@ -53,6 +56,7 @@ fn settings(ctx: &Context<'_>) -> Vec<(&'static str, String)> {
         ("maxmemory", memory.max_memory.to_string()),
         ("maxmemory-clients", front.client_memory.limit().to_string()),
         ("maxmemory-policy", EvictionPolicy::redis_name(memory.eviction).into()),
+        ("min-replicas-to-write", min_replicas.to_string()),
         // On by default, without any cost while no client has subscribed.
         (
             "notify-keyspace-events",
@@ -113,7 +117,11 @@ pub(crate) fn unset(ctx: &Context<'_>, args: Args<'_>, out: &mut BytesMut) -> Op
         encode::err(out, format!("CONFIG UNSET takes each of these once: {names}").as_bytes());
         return None;
     }
-    let is_known = |setting| setting != Setting::Notifications || ctx.view.cluster_version >= NOTIFY_VERSION;
+    let is_known = |setting| match setting {
+        Setting::Notifications => ctx.view.cluster_version >= NOTIFY_VERSION,
+        Setting::MinReplicas => ctx.view.cluster_version >= COPIES_VERSION,
+        _ => true,
+    };
     let edits = Edits(
         named
             .iter()
@@ -217,6 +225,11 @@ impl Assignment {
                     0 => MAX_SCRIPT_LIMIT_MS.to_string(),
                     ms => ms.min(MAX_SCRIPT_LIMIT_MS).to_string(),
                 },
+                Setting::MinReplicas => {
+                    check_version(version, "min-replicas-to-write", COPIES_VERSION)
+                        .map_err(|error| error.to_string())?;
+                    number(0..=1).map_err(|why| format!("{why}: {MORE_COPIES}"))?.to_string()
+                }
                 Setting::IdleTimeout => number(0..=i32::MAX.into())?.to_string(),
                 Setting::Keepalive => number(0..=MAX_KEEPALIVE_S as i64)?.to_string(),
             };
@@ -248,6 +261,11 @@ impl Assignment {
             (Assignment::Node(NodeSetting::MaxClients(wanted)), most) if *wanted > most => Err(format!(
                 "The operating system is not able to handle the specified number of clients, try with {most}"
             )),
+            (Assignment::Cluster(Setting::MinReplicas, count), _)
+                if count != "0" && ctx.view.shards.iter().any(|shard| shard.replicas.len() == 1) =>
+            {
+                Err("the shards have only one replica: add nodes first".to_owned())
+            }
             _ => Ok(self),
         }
     }

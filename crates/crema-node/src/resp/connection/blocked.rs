@@ -16,6 +16,8 @@ pub(super) const READ_AHEAD_BYTES: usize = 1024 * 1024;
 #[derive(Debug)]
 pub(super) struct Blocked {
     token: Token,
+    /// WAIT and WAITAOF. Their reply comes soon, or they begin to wait.
+    takes_nothing: bool,
     /// Whether the shard has registered it as a waiter.
     has_waited: bool,
     is_interrupted: bool,
@@ -34,8 +36,10 @@ impl Blocked {
     #[inline]
     pub(super) fn by(request: &Request, token: Token) -> Option<Blocked> {
         let ((has_waited, is_interrupted, client_has_left, is_abandoned), (refusal, unwritten)) = Default::default();
-        (request.load.write && Block::is_in(&request.ops)).then_some(Blocked {
+        let takes_nothing = request.load.awaits_copies;
+        (request.load.write && Block::is_in(&request.ops) || takes_nothing).then_some(Blocked {
             token,
+            takes_nothing,
             has_waited,
             is_interrupted,
             client_has_left,
@@ -61,7 +65,7 @@ impl Blocked {
         self.has_waited = link.conn.outbox().has_blocked(self.token);
         let waits = self.has_waited && !command.is_finished();
         link.info.set_wait(waits.then(|| link.conn.wait(self.token)));
-        if *phase == Phase::HalfClosed {
+        if *phase == Phase::HalfClosed && (waits || !self.takes_nothing) {
             (*phase, self.client_has_left) = (Phase::Closing, true);
         }
         if *phase != Phase::Closing && self.refusal.is_none() {

@@ -16,6 +16,7 @@ use crate::resp::shortage::Stage;
 use crate::resp::size_limits::SizeLimits;
 use bytes::{Bytes, BytesMut};
 use crema_core::command::{Caller, Cmd, Command, Format, prepare};
+use crema_core::operation::cross_shard::CrossShard;
 use crema_core::resp::encode;
 use crema_core::{MonoTime, Now};
 use crema_shard::client::request::{Arrival, Load, Planned, Request, RunCommand, Sequencer};
@@ -296,6 +297,9 @@ impl Connection {
         let is_read = !load.write && answered_by != AnsweredBy::Nodes;
         load.answers_values |= is_read && self.sequencer.follows_write(load.to, view.epoch);
         self.blocked = Blocked::by(&request, token);
+        if load.write && !load.is_change {
+            self.state.written.add(load, CrossShard::of_request(&request.ops).is_some(), view.epoch);
+        }
         // The confirmations of subscriptions count as messages, not as replies.
         let is_silent = is_silent && reply.format() != Some(Format::Subscriptions);
         let (room, watch) = (self.window.open(load), self.state.executing.take_if(|_| load.run_commands == 0));

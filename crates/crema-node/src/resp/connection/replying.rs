@@ -58,6 +58,7 @@ impl Connection {
         };
         self.window.close(load, command.room, largest);
         match (command.answered_by, &result) {
+            _ if load.awaits_copies => self.state.written.confirm(&result),
             (AnsweredBy::Nodes, _) => self.state.subscriptions_changed(name, &result, self.link.conn.outbox()),
             (_, ClientResult::Reply(_)) => {}
             // The request may have carried the source of a script.

@@ -101,6 +101,7 @@ pub struct FrontConfig {
     pub(crate) watch_places: tokio::sync::Semaphore,
     pub(crate) evaluated: Evaluated,
     pub durable: bool,
+    pub(crate) min_replicas_to_write: Option<u64>,
     pub(crate) backups: Arc<crate::backup::Backups>,
     /// For scripts that ask about nodes, with the port of the plain listener.
     pub(crate) driver: OnceLock<(crate::driver::client::Client, u16)>,
@@ -150,6 +151,7 @@ impl FrontConfig {
             watch_places: tokio::sync::Semaphore::new(crate::operations::feed::MAX_WATCHES),
             evaluated: Evaluated::default(),
             durable: false,
+            min_replicas_to_write: None,
             backups: Arc::default(),
             driver: OnceLock::new(),
             clients: Mutex::default(),
