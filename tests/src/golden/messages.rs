@@ -108,6 +108,7 @@ pub(super) fn requests() -> impl IntoIterator<Item = (&'static str, Request)> {
         RequestBody::PubSub { request: NodeRequest::CountPatterns.encode() },
         RequestBody::OpenCrossShardSession {},
         RequestBody::Txn { 0: Box::new((JOB, TxnStep::GlobalLock)) },
+        RequestBody::Copies { index: Some(crema_core::LogIndex(300)), on_disk: true },
     ]
     .into_iter()
     .chain(steps.map(|(name, step)| (name, RequestBody::Txn(Box::new((JOB, step))))))
@@ -162,7 +163,7 @@ pub(super) fn answers() -> impl IntoIterator<Item = (String, Answer)> {
         wall_offset: -300,
         used: 300,
         limits: MemoryLimits { max_bytes: 1 << 30, policy: LimitPolicy::Refuse },
-        reserve: Reserve { headroom: 300, ceiling: 1 << 30 },
+        reserve: Reserve { headroom: 300, ceiling: 1 << 30, is_disk_full: false },
     };
     let reports = each_variant![
         TxnReport::GlobalLock {},
@@ -312,6 +313,7 @@ pub(super) fn controls() -> impl IntoIterator<Item = (&'static str, Control)> {
         Control::Load { 0: load() },
         Control::BacksUp { 0: true },
         Control::Interest { 0: InterestStep::List(crema_core::MonoTime(5_000), vec![7, 300]) },
+        Control::DiskRoom { 0: crema_shard::DiskRoom::Reserve },
     ]
 }
 
