@@ -17,6 +17,8 @@ const SCRIPT: &str = "local replies = {} for i, line in ipairs(ARGV) do local wo
 const FAILURES: [&str; 6] = ["CLUSTERDOWN", "TRYAGAIN", "LOADING", "BUSY", "NOTEXECUTED", "UNKNOWN"];
 /// A node that pauses can end a script.
 const SLOW_SCRIPT: &str = "ERR the script ran for too long";
+/// Like OOM, it stops no later write.
+const FULL_DISK: &str = "MISCONF";
 const AFTER_FAILURE: &str = "NOTEXECUTED an earlier write";
 
 /// A command on one key. Strings are plain, and lists are queues.
@@ -287,7 +289,11 @@ impl Pipelines {
         let outcome = match end {
             None => Outcome::Unknown,
             Some((_, Value::Error(text))) if text.starts_with("UNKNOWN") => Outcome::Unknown,
-            Some((_, Value::Error(text))) if is_failure(end) || text.starts_with(SLOW_SCRIPT) => Outcome::Fail,
+            Some((_, Value::Error(text)))
+                if is_failure(end) || text.starts_with(SLOW_SCRIPT) || text.contains(FULL_DISK) =>
+            {
+                Outcome::Fail
+            }
             Some((_, reply)) => match request.steps(reply) {
                 Some(steps) => return (Outcome::Ok, steps),
                 None => {

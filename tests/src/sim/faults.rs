@@ -53,9 +53,9 @@ pub enum Fault {
     Wipe,
     /// All nodes are killed at once.
     Outage,
-    /// The disk is full.
+    /// Other files fill one disk, or all of them.
     Enospc,
-    /// A sync fails. Data since the last sync may be stored in part.
+    /// A write or a sync fails. Data since the last sync may be stored in part.
     Eio,
     /// A bit flips on disk.
     BitFlip,

@@ -12,12 +12,17 @@ pub struct Limits {
     pub memory: MemoryOptions,
     /// For each request.
     pub requests: RequestLimits,
+    /// Whether disks can be full.
+    pub has_full_disks: bool,
 }
 
 impl Limits {
     /// No request of the simulator reaches these.
-    pub const REAL: Limits =
-        Limits { memory: MemoryOptions { max_memory: 0, eviction: None }, requests: RequestLimits::REAL };
+    pub const REAL: Limits = Limits {
+        memory: MemoryOptions { max_memory: 0, eviction: None },
+        requests: RequestLimits::REAL,
+        has_full_disks: false,
+    };
 
     /// Each limit stays real in some seeds.
     pub fn draw(rng: &mut Rng) -> Limits {
@@ -31,7 +36,7 @@ impl Limits {
         let requests = RequestLimits { plain, long: plain, session_bytes, ..real };
         let max_memory = small(0, 96 << 10, 512 << 10) as u64;
         let eviction = rng.pick(&EvictionPolicy::NAMES).1.filter(|_| max_memory > 0 && rng.permille(800));
-        Limits { memory: MemoryOptions { max_memory, eviction }, requests }
+        Limits { memory: MemoryOptions { max_memory, eviction }, requests, has_full_disks: false }
     }
 
     /// In a fifth of the seeds, ordinary requests are large or long.
@@ -58,6 +63,7 @@ impl Limits {
             OpError::OutOfMemory => self.memory.max_memory > 0 && self.keeps_keys(),
             OpError::ReplyTooLarge => self.requests.long.reply_bytes < RequestLimits::REAL.plain.reply_bytes,
             OpError::TooMuchWork | OpError::TooManyElements => self.requests.long.work < RequestLimits::REAL.plain.work,
+            OpError::DiskFull => self.has_full_disks,
             OpError::Unstaged => self.requests.chunk_bytes < RequestLimits::REAL.chunk_bytes,
             _ => false,
         }

@@ -254,7 +254,7 @@ pub const HUNTS: [Hunt; 78] = [
 ];
 
 /// Random faults seldom meet these. A scenario or a schedule finds each.
-pub const IN_SCENARIOS: [Mutant; 53] = [
+pub const IN_SCENARIOS: [Mutant; 56] = [
     Mutant::ReadOvertakes,
     Mutant::StatesFromLeaders,
     Mutant::CutMillisecond,
@@ -308,6 +308,9 @@ pub const IN_SCENARIOS: [Mutant; 53] = [
     Mutant::TailMissesVictims,
     Mutant::HolderAheadOfCaches,
     Mutant::LeasedKeysReadOnce,
+    Mutant::RefusalSkipsLog,
+    Mutant::FullFollowerGetsEntries,
+    Mutant::WaitCountsReplicas,
 ];
 
 /// Its command-line name.

@@ -16,7 +16,7 @@ use super::model::Ended;
 use super::mutants;
 use super::pipelining::Pipelining;
 use super::workload::Workload;
-use super::world::{DiskError, MS, Options, S, Step, World, checked};
+use super::world::{MS, Options, S, Step, World, checked};
 use crema_core::mutant::Mutant;
 use crema_core::{NodeId, ShardId};
 use crema_shard::ReadMode;
@@ -247,6 +247,7 @@ impl<'a> Run<'a> {
         let has_collections = matches!(plan.load, Load::All | Load::Collections);
         let limits = if has_collections { Limits::draw(&mut rng) } else { Limits::REAL };
         let limits = limits.with_tiny_chunks(has_collections, &mut Rng::new(plan.seed ^ 0xc4a2_0000_0000));
+        let limits = Limits { has_full_disks: faults.has(Fault::Enospc), ..limits };
         crema_core::limits::set_request_limits(limits.requests);
         let options = Options {
             seed: rng.next_u64(),
@@ -262,6 +263,7 @@ impl<'a> Run<'a> {
             chunk_bytes,
             durable,
             checkpoint_log_bytes,
+            min_replicas_to_write: None,
             memory: limits.memory,
             read_index: match plan.reads {
                 Some(ReadMode::Lease) => 0,
@@ -446,11 +448,8 @@ impl<'a> Run<'a> {
                 let ended = std::mem::take(&mut self.world.ended);
                 self.load.abandon(|k| ended.contains(k));
             }
-            for error in std::mem::take(&mut self.world.disk_failures) {
-                self.injected(match error {
-                    DiskError::NoSpace => Fault::Enospc,
-                    DiskError::Sync => Fault::Eio,
-                });
+            for _ in std::mem::take(&mut self.world.disk_failures) {
+                self.injected(Fault::Eio);
             }
             self.collections.iter_mut().for_each(|load| load.take(&mut self.world));
             self.pipelining.iter_mut().for_each(|load| load.take(&mut self.world));

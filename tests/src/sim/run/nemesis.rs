@@ -3,7 +3,7 @@
 use super::{NEMESIS, Run, UNDO};
 use crate::sim::faults::Fault;
 use crate::sim::model::Command;
-use crate::sim::world::{Conditions, DiskError, MS, S, US};
+use crate::sim::world::{Conditions, DISK_SIZE, DiskError, MS, S, US};
 use crema_core::{NodeId, Term};
 use crema_shard::LeaderHint;
 use crema_shard::shape::{Change, Goal};
@@ -29,6 +29,8 @@ pub(super) enum Undo {
     RestartAll,
     /// After a disk failure.
     Repair(NodeId),
+    /// After full disks.
+    Room(Vec<NodeId>),
     Gossip,
     Load,
     Burden,
@@ -133,10 +135,11 @@ impl Run<'_> {
         let node = leader.unwrap_or(*self.rng.pick(&alive));
         let may_lose = self.may_lose(node);
         // Data on disk survives, unless the restart finds damage.
-        let comes_back = self.world.durable(node) && !self.world.rotten(node);
+        let is_durable = self.world.durable(node);
+        let comes_back = is_durable && !self.world.rotten(node);
         let may_die = may_lose || (self.stopping.is_none() && comes_back);
         // A damaged log is like a lost disk: all others must be intact. A damaged checkpoint only needs another copy.
-        let may_rot = self.world.durable(node) && !self.world.disk_is_failing(node);
+        let may_rot = self.world.disk_state(node).is_some_and(|disk| !disk.is_failing);
         let may_black_out = self.may_black_out();
         let c = &mut self.world.conditions;
         let fault = *self.rng.pick(&enabled);
@@ -259,8 +262,17 @@ impl Run<'_> {
                 }
                 Undo::Restart(node)
             }
-            Fault::Enospc | Fault::Eio if self.stopping.is_none() && comes_back => {
-                let error = if fault == Fault::Enospc { DiskError::NoSpace } else { DiskError::Sync };
+            Fault::Enospc if is_durable => {
+                let nodes = if self.rng.permille(500) { vec![node] } else { self.world.ids() };
+                for node in &nodes {
+                    let most = *self.rng.pick(&[0, DISK_SIZE / 32, DISK_SIZE / 4]);
+                    let capacity = self.world.disk_state(*node).map(|disk| disk.used_bytes + self.rng.range(0, most));
+                    self.world.conditions.disk_capacities.extend(capacity.map(|bytes| (*node, bytes)));
+                }
+                Undo::Room(nodes)
+            }
+            Fault::Eio if self.stopping.is_none() && comes_back => {
+                let error = *self.rng.pick(&[DiskError::Write, DiskError::Sync]);
                 let states_only = self.rng.permille(300);
                 self.world.break_disk(node, error, states_only);
                 // Counted when it happens.
@@ -426,6 +438,7 @@ impl Run<'_> {
             }
             Some(Undo::Mute(_)) => {}
             Some(Undo::Lags(ways)) => c.lags.retain(|w, _| !ways.contains(w)),
+            Some(Undo::Room(nodes)) => c.disk_capacities.retain(|node, _| !nodes.contains(node)),
             Some(Undo::Gossip) => c.gossip = calm.gossip,
             Some(Undo::Cuts(cuts)) => cuts.iter().for_each(|(a, b)| self.world.heal_one_way(*a, *b)),
             Some(Undo::Resume(node)) => self.world.resume(node),

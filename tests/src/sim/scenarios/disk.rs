@@ -182,7 +182,7 @@ fn a_flipped_bit_is_harmless_or_found_by_the_next_restart() {
 
 #[test]
 fn a_node_exits_when_its_disk_fails_and_keeps_acknowledged_writes() {
-    for error in [DiskError::NoSpace, DiskError::Sync] {
+    for error in [DiskError::Write, DiskError::Sync] {
         for states_only in [false, true] {
             let mut s = durable();
             fill(&mut s, 0..10);

@@ -257,7 +257,7 @@ fn a_source_keeps_its_members_until_the_release() {
 #[test]
 fn a_second_node_can_stop_while_an_offer_is_open() {
     for seed in 1..=6 {
-        let (mut s, slow) = moved_with_slow_disk(on_disk(seed));
+        let (mut s, slow) = moved_with_slow_disk(Options { min_replicas_to_write: Some(0), ..on_disk(seed) });
         s.run(3_000);
         s.world.stop(slow);
         s.wait(8_000, "the stop", |w| w.host(slow).is_none());

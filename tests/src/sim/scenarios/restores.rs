@@ -132,7 +132,7 @@ fn it_does_so_before_a_snapshot_replaces_them() {
 #[test]
 fn a_restored_sole_voter_does_not_go_on_beside_the_others() {
     for (seed, nodes) in (1..=4).zip([2, 3].into_iter().cycle()) {
-        let mut s = on_disk(Options { seed, nodes, shards: 1, ..Options::default() });
+        let mut s = on_disk(Options { seed, nodes, shards: 1, min_replicas_to_write: Some(0), ..Options::default() });
         let (node, others) = (NodeId(1), s.world.ids().split_off(1));
         let stop = |s: &mut Scenario, nodes: &[NodeId]| {
             nodes.iter().for_each(|node| s.world.stop(*node));
@@ -177,7 +177,7 @@ fn a_node_that_cannot_get_the_present_table_neither_leads_nor_serves() {
 
 #[test]
 fn learners_report_that_their_only_voter_went_back_in_time() {
-    let mut s = on_disk(Options { shards: 1, ..Options::default() });
+    let mut s = on_disk(Options { shards: 1, min_replicas_to_write: Some(0), ..Options::default() });
     let (copy, all) = (s.world.copy_disk(NodeId(3)), s.world.ids());
     assert_eq!(s.reply_to(NodeId(1), "set k v"), "+OK");
     for nodes in all.chunks(2) {

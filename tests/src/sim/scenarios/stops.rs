@@ -47,7 +47,9 @@ fn two_nodes_survive_their_deploys() {
 #[test]
 fn one_of_three_nodes_goes_on_when_the_others_stop_in_turn_or_at_once() {
     for seed in 1..=12 {
-        let mut s = cluster(seed, 3, seed % 2 == 0);
+        let (durable, min_replicas_to_write) = if seed % 2 == 0 { (1_000, Some(0)) } else { (0, None) };
+        let mut s =
+            filled(Options { seed, durable, min_replicas_to_write, end_when_drained: false, ..Options::default() });
         let last = NodeId(1 + seed % 3);
         let others = s.others(last);
         assert!(others.chunks(1 + seed as usize / 7).all(|nodes| stop(&mut s, nodes)), "seed {seed}");
@@ -57,6 +59,32 @@ fn one_of_three_nodes_goes_on_when_the_others_stop_in_turn_or_at_once() {
         s.world.kill(last);
         s.run(2_000);
         assert_eq!(s.reply_to(others[0], "mget a b"), "*2 $1 2 $1 3", "seed {seed}");
+    }
+}
+
+#[test]
+fn after_three_nodes_with_disks_have_stopped_in_turn_any_two_serve() {
+    for seed in 1..=6 {
+        let mut s = cluster(seed, 3, true);
+        let [first, second, last] = [1, 2, 3].map(NodeId);
+        if seed % 2 == 0 {
+            s.world.kill(first);
+        } else {
+            assert!(stop(&mut s, &[first]));
+        }
+        s.run(2_000);
+        assert_eq!(s.reply_to(last, "incr a; incr b"), "*2 :2 :3", "seed {seed}");
+        assert!(!stop(&mut s, &[second]), "seed {seed}: the shards need it");
+        s.world.kill(second);
+        s.run(3_000);
+        assert!(s.reply_to(last, "incr a").starts_with("-CLUSTERDOWN"), "seed {seed}: it would have the only copy");
+        stop(&mut s, &[last]);
+        s.world.kill(last);
+
+        let two = s.others(NodeId(1 + seed % 3));
+        two.into_iter().for_each(|node| s.world.start(node));
+        s.run(8_000);
+        assert_eq!(s.reply_to(two[0], "incr a; incr b"), "*2 :3 :4", "seed {seed}");
     }
 }
 
@@ -75,9 +103,17 @@ fn a_deploy_that_does_not_wait_for_the_new_program_loses_nothing() {
 #[test]
 fn a_whole_cluster_stops_at_once_and_returns_from_disk() {
     for seed in 1..=6 {
-        let mut s = cluster(seed, 3, true);
+        let at_once = 1 + seed as usize % 3;
+        let min_replicas_to_write = (at_once < 3).then_some(0);
+        let mut s = filled(Options {
+            seed,
+            durable: 1_000,
+            min_replicas_to_write,
+            end_when_drained: false,
+            ..Options::default()
+        });
         let (all, began) = (s.world.ids(), s.world.now());
-        assert!(all.chunks(1 + seed as usize % 3).all(|nodes| stop(&mut s, nodes)), "seed {seed}");
+        assert!(all.chunks(at_once).all(|nodes| stop(&mut s, nodes)), "seed {seed}");
         assert!(s.world.now() - began < 2_000 * MS, "seed {seed}");
         start(&mut s, &all);
         assert_eq!(s.reply_to(all[0], "mget a b"), "*2 $1 1 $1 2");
