@@ -18,6 +18,8 @@ mod damage;
 mod faults;
 #[path = "process/full.rs"]
 mod full;
+#[path = "process/full_disks.rs"]
+mod full_disks;
 #[path = "process/golden.rs"]
 mod golden;
 #[path = "process/guards.rs"]
@@ -64,15 +66,15 @@ mod starting;
 mod threads;
 #[path = "process/users.rs"]
 mod users;
+#[path = "process/waiting.rs"]
+mod waiting;
 
 use crema_tests::process::cluster::{self, Cluster};
 use crema_tests::process::expectations::*;
-use crema_tests::process::load::{Load, WriterReport, check_acknowledged};
+use crema_tests::process::load::Load;
 use crema_tests::process::ports::{self, Use};
 use crema_tests::process::resp::{Client, Value};
-use crema_tests::process::{Failure, Keeps, NO_DEADLINE, Process, Scratch, WITH_PARENT, eventually, http, turn};
+use crema_tests::process::{Failure, Keeps, NO_DEADLINE, Process, eventually, http, turn};
 use rustix::process::Signal;
-use std::io::Write;
-use std::net::{Ipv4Addr, SocketAddr, TcpStream, UdpSocket};
-use std::process::ExitStatus;
+use std::net::SocketAddr;
 use std::time::Duration;

@@ -3,6 +3,7 @@
 use super::child::Process;
 use super::netns::Network;
 use super::ports::{self, Block, MAX_NODES, Use};
+use super::small_disk::SmallDisk;
 use super::wrong_clock::WrongClock;
 use super::{Context, Failure, Result, Scratch, binary, eventually, http};
 use rustix::process::Signal;
@@ -41,6 +42,8 @@ pub enum Keeps {
     Memory,
     /// On disk, each node in its own directory.
     Disk,
+    /// The same, each on its own [`SmallDisk`] with so many megabytes.
+    SmallDisk(u32),
     /// In memory, and the identity of the cluster on disk.
     Identity,
 }
@@ -50,6 +53,7 @@ pub enum Keeps {
 pub struct Cluster {
     // Fields drop in this order: processes must end before their logs are printed or removed.
     nodes: BTreeMap<u64, Process>,
+    disks: BTreeMap<u64, SmallDisk>,
     scratch: Scratch,
     program: PathBuf,
     place: Place,
@@ -81,8 +85,13 @@ impl Cluster {
         let flags = flags.iter().map(|flag| flag.to_string()).collect();
         let (log, clocks) = (log.map(str::to_string), BTreeMap::new());
         let (nodes, scratch, program) = (BTreeMap::new(), Scratch::new()?, program.to_path_buf());
-        let mut cluster = Cluster { nodes, scratch, program, place, count, shards, keeps, flags, log, clocks };
+        let disks = BTreeMap::new();
+        let mut cluster = Cluster { nodes, disks, scratch, program, place, count, shards, keeps, flags, log, clocks };
         for node in 1..=count {
+            if let Keeps::SmallDisk(megabytes) = keeps {
+                let path = cluster.scratch.path().join(format!("disk-{node}"));
+                cluster.disks.insert(node, SmallDisk::mount(path, megabytes)?);
+            }
             cluster.spawn(node)?;
         }
         Ok(cluster)
@@ -191,7 +200,7 @@ impl Cluster {
         flag("http-addr", own(Use::Http).to_string());
         match self.keeps {
             Keeps::Memory => {}
-            Keeps::Disk => flag("data-dir", self.data_dir(node).display().to_string()),
+            Keeps::Disk | Keeps::SmallDisk(_) => flag("data-dir", self.data_dir(node).display().to_string()),
             Keeps::Identity => flag("state-dir", self.data_dir(node).display().to_string()),
         }
         args.extend(self.flags.iter().map(|flag| flag.replace("{node}", &node.to_string())));
@@ -228,7 +237,12 @@ impl Cluster {
 
     /// The data directory of `node`.
     pub fn data_dir(&self, node: u64) -> PathBuf {
-        self.scratch.path().join(format!("data-{node}"))
+        self.disks.get(&node).map_or(self.scratch.path(), SmallDisk::path).join(format!("data-{node}"))
+    }
+
+    /// With [`Keeps::SmallDisk`].
+    pub fn disk(&self, node: u64) -> &SmallDisk {
+        &self.disks[&node]
     }
 
     /// Starts a second process with the id of `node`.

@@ -47,18 +47,14 @@ pub struct Flood {
 
 /// Three nodes with `allkeys-lru`, full of values with so many bytes.
 pub fn full_cache(max_memory_mb: usize, bytes: usize, flags: &[&str]) -> Result<Cluster> {
-    full_cache_of(3, max_memory_mb, bytes, flags)
+    full_cache_of(Keeps::Memory, 3, max_memory_mb, bytes, flags)
 }
 
-/// The same with so many nodes and shards.
-pub fn full_cache_of(nodes: u64, max_memory_mb: usize, bytes: usize, flags: &[&str]) -> Result<Cluster> {
+/// The same with a place for the data, and with so many nodes and shards.
+pub fn full_cache_of(keeps: Keeps, nodes: u64, max_memory_mb: usize, bytes: usize, flags: &[&str]) -> Result<Cluster> {
     let limit = format!("--max-memory={max_memory_mb}mb");
-    let cluster = Cluster::ready_keeping(
-        Keeps::Memory,
-        nodes,
-        nodes as _,
-        &[&[&limit, "--eviction=allkeys-lru"], flags].concat(),
-    )?;
+    let cluster =
+        Cluster::ready_keeping(keeps, nodes, nodes as _, &[&[&limit, "--eviction=allkeys-lru"], flags].concat())?;
     Flood { form: Form::Set, clients: 8, values: 16, bytes }.run(
         &cluster,
         "old",

@@ -24,6 +24,7 @@ pub mod recorder;
 pub mod resp;
 pub mod scenarios;
 pub mod scratch;
+pub mod small_disk;
 mod starved;
 pub mod turn;
 pub mod wrong_clock;

@@ -236,7 +236,7 @@ pub fn slow_links_available() -> Result<()> {
     net.within(|| ())
 }
 
-fn tool(name: &str, args: &[&str]) -> Result<()> {
+pub(super) fn tool(name: &str, args: &[&str]) -> Result<()> {
     let what = format!("{name} {}", args.join(" "));
     let mut command = Command::new(name);
     command.args(args).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped());

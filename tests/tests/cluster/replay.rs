@@ -21,7 +21,7 @@ fn a_replay_repeats_recorded_nodes_exactly() {
     let scratch = Scratch::new().unwrap();
     let file = |node: &str| scratch.path().join(format!("node{node}"));
     let record = format!("--record={}", file("{node}").display());
-    let mut cluster = Cluster::ready_keeping(Keeps::Disk, 3, 4, &[&record]).unwrap();
+    let mut cluster = Cluster::ready_keeping(Keeps::Disk, 3, 4, &[&record, "--stop-grace-ms=1000"]).unwrap();
     let mut first = client(&cluster, 1);
     (0..100).for_each(|i| expect(&mut first, &format!("SET key{i} {i}"), Value::ok()));
     // Longer than a lease: reads without the driver must renew it in the replay, too.

@@ -7,10 +7,13 @@ use crema_tests::process::ports::Use;
 use crema_tests::process::resp::{Client, Value, encode};
 use crema_tests::process::{Failure, Keeps, Scratch, binary, eventually, turn_alone};
 use std::os::unix::fs::PermissionsExt;
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 const PATIENCE: Duration = Duration::from_secs(120);
 const MB: u64 = 1 << 20;
+/// The log then is as long as earlier releases left it.
+const NO_CHECKPOINT: &str = "--checkpoint-log-bytes=1tb";
 
 fn node(flags: &[&str]) -> (Cluster, Client) {
     let cluster = Cluster::ready_keeping(Keeps::Memory, 1, 1, flags).unwrap();
@@ -53,23 +56,32 @@ fn peak_resident(pid: u32) -> u64 {
     kilobytes.trim().parse::<u64>().unwrap() * 1024
 }
 
-/// Kills the only node, and returns a client after its restart.
-fn restart_within(cluster: &mut Cluster, max_memory: u64) -> Client {
-    cluster.kill(1).unwrap();
-    cluster.restart(1).unwrap();
+/// Starts all nodes again, and checks the memory that they have needed.
+#[track_caller]
+fn restart_within(cluster: &mut Cluster, max_memory: u64) {
+    cluster.restart_all().unwrap();
     cluster.wait_ready(PATIENCE).unwrap();
-    let peak = peak_resident(cluster.process(1).pid());
-    eprintln!("{} MB were resident", peak / MB);
-    assert!(peak <= max_memory * 105 / 100 + 32 * MB);
-    client(cluster, 1)
+    for node in cluster.running() {
+        let peak = peak_resident(cluster.process(node).pid());
+        assert!(peak <= max_memory * 105 / 100 + 32 * MB, "{} MB were resident", peak / MB);
+    }
+}
+
+/// A program that runs these commands of the shell, and then becomes `crema`.
+fn crema_after(dir: &Scratch, commands: &str) -> PathBuf {
+    let program = dir.path().join("crema");
+    let script = format!("#!/bin/sh\nset -e\n{commands}\nexec {:?} \"$@\"\n", binary::crema().unwrap());
+    std::fs::write(&program, script).unwrap();
+    std::fs::set_permissions(&program, PermissionsExt::from_mode(0o755)).unwrap();
+    program
 }
 
 #[test]
 fn a_restart_uses_the_memory_of_small_values_again_for_large_ones() {
     let _turn = turn_alone().unwrap();
-    let mut cluster = Cluster::ready_keeping(Keeps::Disk, 1, 1, &["--max-memory=256mb", NO_DEADLINE]).unwrap();
+    let mut cluster =
+        Cluster::ready_keeping(Keeps::Disk, 1, 1, &["--max-memory=256mb", NO_CHECKPOINT, NO_DEADLINE]).unwrap();
     let mut client = Client::connect(cluster.addr(1, Use::Redis), PATIENCE).unwrap();
-    // The log stays below the size for a checkpoint only if most of each value is not in it.
     let (keys, _) = for_each(&mut client, 0..1_000_000, &["SETRANGE small# 3000 v"]).unwrap_err();
     for_each(&mut client, (0..keys).filter(|n| n % 10 != 0), &["DEL small#"]).unwrap();
     eventually("room for the large values", PATIENCE, || {
@@ -77,17 +89,23 @@ fn a_restart_uses_the_memory_of_small_values_again_for_large_ones() {
     })
     .unwrap();
     let count = client.call("DBSIZE").unwrap();
-    expect(&mut restart_within(&mut cluster, 256 * MB), "DBSIZE", count);
+    cluster.kill_all().unwrap();
+    restart_within(&mut cluster, 256 * MB);
+    expect(&mut super::client(&cluster, 1), "DBSIZE", count);
 }
 
 #[test]
-fn a_full_node_restarts_within_its_memory_although_its_log_is_larger() {
-    let _turn = turn_alone().unwrap();
-    let flags = ["--max-memory=128mb", "--eviction=allkeys-lru", NO_DEADLINE];
-    let mut cluster = Cluster::ready_keeping(Keeps::Disk, 1, 4, &flags).unwrap();
-    Flood { form: Form::Set, clients: 4, values: 16, bytes: 20_000 }.run(&cluster, "key", 220 << 20).unwrap();
+fn full_nodes_restart_under_a_memory_limit_of_the_system_although_their_logs_are_larger() {
+    let (_turn, dir) = (turn_alone().unwrap(), Scratch::new().unwrap());
+    let flags = ["--max-memory=128mb", "--eviction=allkeys-lru", NO_CHECKPOINT, NO_DEADLINE];
+    let mut cluster = Cluster::ready_keeping(Keeps::Disk, 3, 4, &flags).unwrap();
+    Flood { form: Form::Set, clients: 4, values: 16, bytes: 20_000 }.run(&cluster, "key", 300 << 20).unwrap();
     expect(&mut client(&cluster, 1), "SET last value", Value::ok());
-    let mut client = restart_within(&mut cluster, 128 * MB);
+    cluster.kill_all().unwrap();
+    // This limit also counts unused stacks, and all pages that the allocator has prepared.
+    cluster.set_program(&crema_after(&dir, "ulimit -d 400000; export MIMALLOC_ARENA_EAGER_COMMIT=0"));
+    restart_within(&mut cluster, 128 * MB);
+    let mut client = client(&cluster, 1);
     expect(&mut client, "GET last", Value::bulk("value"));
     assert!(matches!(client.call("DBSIZE").unwrap(), Value::Int(2_000..)));
 }
@@ -114,7 +132,10 @@ fn the_memory_of_small_values_is_used_again_for_large_ones_and_an_alert_comes_be
 #[test]
 fn a_full_node_refuses_more_keys_at_once_than_it_has_room_for() {
     let (_cluster, mut client) = node(&["--max-memory=64mb", NO_DEADLINE]);
-    for_each(&mut client, 0..5_000, &[&set("key", 8_000)]).unwrap();
+    // The code of a debug build is resident, too. So the node can be full before it has 40 MB of data.
+    if let Err((stored, error)) = for_each(&mut client, 0..5_000, &[&set("key", 8_000)]) {
+        assert!(error.starts_with("OOM") && stored >= 3_000, "after {stored} keys: {error}");
+    }
     let keys = |count| format!("key{:040}{}", 0, " absent".repeat(count));
     // The node counts its keys from time to time.
     eventually("a refusal", PATIENCE, || match client.call(&format!("EXISTS {}", keys(200_000))).unwrap() {
@@ -155,11 +176,8 @@ fn a_client_that_does_not_read_gives_way_to_a_reply_from_several_shards() {
 #[test]
 fn a_limit_that_is_set_later_returns_free_pages_at_once() {
     let (_turn, dir) = (turn_alone().unwrap(), Scratch::new().unwrap());
-    let program = dir.path().join("crema");
     // The allocator alone would keep them for an hour.
-    let script = format!("#!/bin/sh\nMIMALLOC_PURGE_DELAY=3600000 exec {:?} \"$@\"\n", binary::crema().unwrap());
-    std::fs::write(&program, script).unwrap();
-    std::fs::set_permissions(&program, PermissionsExt::from_mode(0o755)).unwrap();
+    let program = crema_after(&dir, "export MIMALLOC_PURGE_DELAY=3600000");
     let cluster = Cluster::ready_with(&program, Keeps::Memory, 1, 1, &[NO_DEADLINE]).unwrap();
     let mut client = Client::connect(cluster.addr(1, Use::Redis), PATIENCE).unwrap();
     let mut wait_for = |command: &str, resident: std::ops::Range<u64>| {

@@ -1,4 +1,5 @@
-//! A random operator restores old directories, restarts nodes with wrong clocks, and changes shards and voters meanwhile.
+//! A random operator restores old directories, restarts nodes with wrong clocks, fills disks, and changes shards and
+//! voters meanwhile.
 
 #![allow(clippy::print_stdout, reason = "a failed test shows the steps of the operator")]
 
@@ -8,7 +9,7 @@ use crema_shard::sim::rng::Rng;
 use crema_tests::process::ports::Use;
 use crema_tests::process::resp::{Client, Value};
 use crema_tests::process::wrong_clock::WrongClock;
-use crema_tests::process::{Cluster, Context, Failure, Keeps, Result, cluster, eventually, http, turn};
+use crema_tests::process::{Cluster, Context, Failure, Keeps, Result, cluster, eventually, http, small_disk, turn};
 use crema_tests::seeds::seeds;
 use crema_tests::skip::skip;
 use rustix::process::Signal;
@@ -48,10 +49,12 @@ impl Operator {
         let mut shards = self.get(at, "/v1/shards").unwrap_or_default();
         shards.sort_by_key(|shard| shard["first_slot"].as_u64());
         let from = self.rng.below(shards.len().max(1) as u64) as usize;
-        match (self.rng.below(8), &shards[from..]) {
+        match (self.rng.below(10), &shards[from..]) {
             (0, _) => _ = self.copies.insert(node, snapshot(&mut self.cluster, node)),
             (1 | 2, _) => self.restore(node),
             (3, _) => self.restart_some(),
+            (8, _) => self.fill_some_disks(),
+            (9, _) => self.free_disks(),
             (4, [shard, ..]) => self.order(at, &format!("shards split {}", shard["shard"])),
             (5, [left, right, ..]) => self.order(at, &format!("shards merge {} {}", left["shard"], right["shard"])),
             _ => {
@@ -76,10 +79,25 @@ impl Operator {
             self.settle();
         }
         self.cluster.kill(node).unwrap();
+        self.cluster.disk(node).free();
         start_with(&mut self.cluster, node, &copy);
         if self.is_careful {
             self.settle();
         }
+    }
+
+    fn fill_some_disks(&mut self) {
+        for node in NODES {
+            if let Some(free) = *self.rng.pick(&[None, Some(0), Some(4 << 20)]) {
+                println!("leave {free} bytes to node {node}");
+                self.cluster.disk(node).fill_up_to(free).unwrap();
+            }
+        }
+    }
+
+    fn free_disks(&self) {
+        println!("free all disks");
+        NODES.into_iter().for_each(|node| self.cluster.disk(node).free());
     }
 
     fn restart_some(&mut self) {
@@ -138,6 +156,7 @@ impl Operator {
     }
 
     fn settle(&mut self) {
+        self.free_disks();
         eventually("a cluster at rest", SETTLED, || {
             NODES.map(|node| self.follow_advice(node)).into_iter().collect::<Result<()>>()?;
             // It writes to each shard. A replica that lacks entries cannot follow.
@@ -158,10 +177,13 @@ fn a_random_operator_ends_with_a_working_cluster() {
     if WrongClock::new(0).is_none() {
         return skip("an operator with wrong clocks", "libfaketime is not installed");
     }
+    if let Err(why) = small_disk::available() {
+        return skip("an operator with full disks", why);
+    }
     for seed in seeds(1..2) {
         println!("CREMA_SEED={seed}");
         let _turn = turn().unwrap();
-        let mut cluster = Cluster::ready_keeping(Keeps::Disk, NODES.len() as u64, 2, &[]).unwrap();
+        let mut cluster = Cluster::ready_keeping(Keeps::SmallDisk(64), NODES.len() as u64, 2, &[]).unwrap();
         let copies = NODES.map(|node| (node, snapshot(&mut cluster, node))).into();
         let (rng, is_careful) = (Rng::new(seed), seed % 2 == 1);
         let mut operator = Operator { cluster, rng, copies, is_careful, acknowledged: Vec::new() };

@@ -89,7 +89,7 @@ const DIFFERENT: [(&str, &str); 13] = [
     ("object|freq", "counts the last ten seconds, at this node"),
     ("object|idletime", "[coarse](redis.md#differences)"),
     ("shutdown", "refused: send SIGTERM"),
-    ("wait waitaof", "returns at once, because a majority has each acknowledged write"),
+    ("wait waitaof", "waits for at most the replicas of a shard"),
 ];
 
 /// Why commands are missing, by the start of their names. The first match counts.

@@ -4,7 +4,7 @@ use crate::copies::{command_line, copy_directory};
 use crate::{NO_DEADLINE, REPLY, client, dialogue, expect, expect_exit, expect_problem};
 use crema_tests::process::ports::{self, Use};
 use crema_tests::process::resp::{Client, Value};
-use crema_tests::process::{Cluster, Failure, Keeps, Process, cluster, eventually, http, turn};
+use crema_tests::process::{Cluster, Failure, Keeps, Process, cluster, eventually, turn};
 use rustix::process::Signal;
 use std::path::{Path, PathBuf};
 

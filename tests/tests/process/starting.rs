@@ -308,7 +308,7 @@ fn only_a_wrong_setting_exits_with_2() {
 }
 
 #[test]
-fn a_disk_that_is_full_when_the_node_joins_exits_with_1() {
+fn a_node_whose_disk_is_full_when_it_joins_stores_its_cluster_later() {
     let _turn = turn().unwrap();
     let machine = Machine::new();
     let seeds = format!("--seeds={}", machine.ports.addr(1, Use::Gossip));
@@ -317,5 +317,12 @@ fn a_disk_that_is_full_when_the_node_joins_exits_with_1() {
     await_output(&first, "http_addr is open");
     machine.fill_disk(1);
     let _second = machine.start("second", 2, &flags);
-    expect_end(&mut first, 1, "No space left");
+    await_output(&first, "waits for room");
+    let (file, link) = (machine.data_dir(1).join("identity"), machine.data_dir(1).join("identity.tmp"));
+    let before = std::fs::read(&file).unwrap();
+    std::fs::remove_file(link).unwrap();
+    let has_changed = || if std::fs::read(&file).unwrap() == before { Err(Failure::new("unchanged")) } else { Ok(()) };
+    eventually("a new identity", SOON, has_changed).unwrap();
+    http::wait_ready(machine.ports.addr(1, Use::Http), SOON).unwrap();
+    assert_eq!(first.ended().unwrap(), None);
 }
