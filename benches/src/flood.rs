@@ -4,7 +4,10 @@ use crate::findings::{Findings, Table, bold_if};
 use crate::soak::peak;
 use crate::stats::megabytes;
 use crema_tests::process::flood::{Flood, Form, full_cache_of};
-use crema_tests::process::{Failure, Result};
+use crema_tests::process::{Cluster, Failure, Keeps, Result};
+use std::time::Duration;
+
+const READY_WITHIN: Duration = Duration::from_secs(120);
 
 #[derive(clap::Args)]
 pub(crate) struct Args {
@@ -14,6 +17,9 @@ pub(crate) struct Args {
     /// Nodes, and shards.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(3..=9))]
     nodes: u64,
+    /// Keeps the data on disk. After each load, all nodes are killed and restart, and that counts, too.
+    #[arg(long)]
+    disk: bool,
     /// Runs only the loads whose name contains this text.
     #[arg(long, default_value = "", hide_default_value = true)]
     only: String,
@@ -45,6 +51,26 @@ fn promised(limit_mb: usize) -> u64 {
     ((limit_mb << 20) / 100 * 105 + (32 << 20)) as u64
 }
 
+/// The most resident bytes of any node, and the first error.
+fn measure(args: &Args, limit_mb: usize, flood: Flood) -> Result<(u64, Option<String>)> {
+    let keeps = if args.disk { Keeps::Disk } else { Keeps::Memory };
+    let (mut cluster, mut most) = (full_cache_of(keeps, args.nodes, limit_mb, 1_000, &[])?, 0);
+    let mut look = |cluster: &mut Cluster| {
+        (1..=args.nodes).try_for_each(|node| {
+            most = most.max(peak(cluster.process(node).pid()).map_err(|_| Failure::new("a node has ended"))?);
+            Ok(())
+        })
+    };
+    let load = flood.run(&cluster, "new", limit_mb << 20);
+    let mut result = look(&mut cluster).and(load);
+    if args.disk && result.is_ok() {
+        cluster.kill_all()?;
+        cluster.restart_all()?;
+        result = cluster.wait_ready(READY_WITHIN).and_then(|()| look(&mut cluster));
+    }
+    Ok((most, result.err().map(|error| error.to_string())))
+}
+
 pub(crate) fn run(args: &Args) -> Result<Findings> {
     let limits = Vec::from_iter(args.limits.iter().map(|mb| usize::from(*mb)));
     let loads = Vec::from_iter(limits.iter().map(|mb| floods(mb << 20, args.nodes as usize)));
@@ -63,11 +89,7 @@ pub(crate) fn run(args: &Args) -> Result<Findings> {
         let (name, mut cells) = (loads[0][i].0, Vec::new());
         bar.set_message(name);
         for (&mb, loads) in limits.iter().zip(&loads) {
-            let mut cluster = full_cache_of(args.nodes, mb, 1_000, &[])?;
-            let error = loads[i].1.run(&cluster, "new", mb << 20).err().map(|error| error.to_string());
-            let peaks = Vec::from_iter((1..=args.nodes).filter_map(|node| peak(cluster.process(node).pid()).ok()));
-            let error = (peaks.len() as u64 != args.nodes).then(|| "a node has ended".to_owned()).or(error);
-            let peak = peaks.into_iter().max().unwrap_or(0);
+            let (peak, error) = measure(args, mb, loads[i].1)?;
             let error = error.or_else(|| (peak > promised(mb)).then(|| "more memory than promised".to_owned()));
             cells.push(bold_if(error.is_some(), format!("{:.1}", megabytes(peak))));
             failures.extend(error.map(|error| format!("{name}, with `{mb}mb`: {error}")));
