@@ -23,6 +23,20 @@ groups:
         annotations:
           summary: Memory is full, so writes can fail with OOM.
           runbook: docs/troubleshooting/memory-full.md
+      - alert: CremaDiskFull
+        expr: crema_problem{kind="disk-full"} == 1
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: The disk of {{ $labels.instance }} is full, so writes can fail with MISCONF.
+          runbook: docs/troubleshooting/disk-full.md
+      - alert: CremaDiskNearlyFull
+        expr: crema_problem{kind="disk-low"} == 1
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: The disk of {{ $labels.instance }} is nearly full.
+          runbook: docs/troubleshooting/disk-low.md
       - alert: CremaNodeDown
         expr: max by (job, kind) (crema_problem{kind="node-down"}) == 1
         for: 5m

@@ -55,6 +55,8 @@ tests:
       - { series: 'crema_problem{job="crema",instance="a",kind="certificate-expires"}', values: 1x10 0 }
       - { series: 'crema_problem{job="crema",instance="a",kind="not-ready"}', values: 1x10 0 }
       - { series: 'crema_problem{job="crema",instance="a",kind="backup-failed"}', values: 1x10 0 }
+      - { series: 'crema_problem{job="crema",instance="a",kind="disk-full"}', values: 1x10 0 }
+      - { series: 'crema_problem{job="crema",instance="a",kind="disk-low"}', values: 1x10 0 }
     promql_expr_test:
       - expr: *firing
         eval_time: 10m
@@ -77,6 +79,8 @@ tests:
           - { labels: '{alertname="CremaCertificateExpires",instance="a"}', value: 1 }
           - { labels: '{alertname="CremaNotReady",instance="a"}', value: 1 }
           - { labels: '{alertname="CremaBackupFailed",instance="a"}', value: 1 }
+          - { labels: '{alertname="CremaDiskFull",instance="a"}', value: 1 }
+          - { labels: '{alertname="CremaDiskNearlyFull",instance="a"}', value: 1 }
       - expr: *firing
         eval_time: 12m
         exp_samples: []
