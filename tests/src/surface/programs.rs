@@ -38,7 +38,8 @@ pub(super) fn check() -> Result<(), String> {
     }
     write("programs.rs", &root)?;
 
-    let built = cargo("test --workspace --lib --no-run --message-format json-render-diagnostics")?;
+    let as_in_ci = "--config .ci/optimised.toml --features crema-tests/scenarios";
+    let built = cargo(&format!("test --workspace --lib --no-run {as_in_ci} --message-format json-render-diagnostics"))?;
     let mut rustc = Command::new("rustc");
     rustc.args(["--edition=2024", "--crate-type=lib", "--emit=metadata", "-Awarnings", "--out-dir"]);
     rustc.arg(scratch.path()).arg(scratch.path().join("programs.rs"));
