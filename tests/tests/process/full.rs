@@ -131,11 +131,10 @@ fn the_memory_of_small_values_is_used_again_for_large_ones_and_an_alert_comes_be
 
 #[test]
 fn a_full_node_refuses_more_keys_at_once_than_it_has_room_for() {
-    let (_cluster, mut client) = node(&["--max-memory=64mb", NO_DEADLINE]);
-    // The code of a debug build is resident, too. So the node can be full before it has 40 MB of data.
-    if let Err((stored, error)) = for_each(&mut client, 0..5_000, &[&set("key", 8_000)]) {
-        assert!(error.starts_with("OOM") && stored >= 3_000, "after {stored} keys: {error}");
-    }
+    // The code of a debug build is resident, too. With the final limit, the node could refuse a part of this data.
+    let (_cluster, mut client) = node(&["--max-memory=256mb", NO_DEADLINE]);
+    for_each(&mut client, 0..5_000, &[&set("key", 8_000)]).unwrap();
+    expect(&mut client, "CONFIG SET maxmemory 64mb", Value::ok());
     let keys = |count| format!("key{:040}{}", 0, " absent".repeat(count));
     // The node counts its keys from time to time.
     eventually("a refusal", PATIENCE, || match client.call(&format!("EXISTS {}", keys(200_000))).unwrap() {
