@@ -17,8 +17,8 @@ pub(crate) const BASE: u64 = 32 << 20;
 pub(crate) const CLIENT_PARTS: u64 = 8;
 /// The arguments of a script are in its request, its upload, Lua, its command, the write set, the effects and their entry.
 pub(crate) const SCRIPT_COPIES: u64 = 7;
-/// A debug build has far more code. Beyond these bytes, it takes no memory from requests.
-const CODE_BYTES: u64 = if cfg!(debug_assertions) { 20 << 20 } else { BASE };
+/// The resident code of the packaged program. Other builds have more, and the system can drop those pages.
+const CODE_BYTES: u64 = 20 << 20;
 /// Smaller requests and replies fit into the memory of clients, with all their copies.
 const LARGE_PARTS: u64 = 24;
 const LEAST_LARGE_BYTES: u64 = 1 << 20;
@@ -47,6 +47,11 @@ pub(crate) fn gate_scratch_memory(is_read: bool) {
 /// `None` if the system does not report them.
 pub(crate) fn bytes() -> Option<u64> {
     with_code().map(|(all, _)| all)
+}
+
+/// The bytes that count against the limit. So every build has the same memory for data and requests.
+pub(crate) fn counted() -> Option<u64> {
+    with_code().map(|(all, code)| all - code.saturating_sub(CODE_BYTES))
 }
 
 /// All resident bytes, and those of mapped files.
@@ -198,9 +203,8 @@ impl Claims {
     }
 
     fn fits_beside(&self, bytes: u64, of_workers: u64) -> bool {
-        let resident = with_code().map_or(0, |(all, code)| all - code.saturating_sub(CODE_BYTES));
         // Smaller requests go on meanwhile.
-        (resident + of_workers + bytes).saturating_add(self.large_bytes()) <= self.ceiling()
+        (counted().unwrap_or(0) + of_workers + bytes).saturating_add(self.large_bytes()) <= self.ceiling()
     }
 
     /// Blocks a worker that has so much scratch memory, until it can allocate `more`.

@@ -2,7 +2,7 @@
 
 use super::ports::Use;
 use super::resp::{Client, Value, encode};
-use super::{Cluster, Context, Failure, Keeps, Result, eventually, http};
+use super::{Cluster, Context, Failure, Keeps, Result, eventually, http, resident};
 use std::fmt;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -162,7 +162,7 @@ pub fn run(cluster: &mut Cluster, greed: Greed, lasts: Duration) -> Result<Figur
             std::thread::spawn(move || Other::run(addr, &end))
         })
         .collect();
-    let idle = pids.iter().map(|pid| resident(*pid)).collect::<Result<Vec<u64>>>()?;
+    let idle = pids.iter().map(|pid| resident::now(*pid)).collect::<Result<Vec<u64>>>()?;
 
     let greedy: Vec<JoinHandle<()>> = (0..greed.clients())
         .map(|client| {
@@ -182,7 +182,7 @@ pub fn run(cluster: &mut Cluster, greed: Greed, lasts: Duration) -> Result<Figur
     let mut sampled: Result<()> = Ok(());
     while sampled.is_ok() && Instant::now() < until {
         sampled = pids.iter().zip(&mut most).try_for_each(|(pid, most)| {
-            *most = (*most).max(resident(*pid)?);
+            *most = (*most).max(resident::now(*pid)?);
             Ok(())
         });
         std::thread::sleep(PERIOD);
@@ -267,10 +267,4 @@ fn gauge(cluster: &Cluster, node: u64, name: &str) -> Result<u64> {
     let (_, page) = http::get(cluster.addr(node, Use::Http), "/metrics")?;
     let value = page.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse::<f64>().ok());
     value.map(|value| value as u64).ok_or_else(|| Failure::new(format!("node {node} has no metric {name}")))
-}
-
-fn resident(pid: u32) -> Result<u64> {
-    let text = std::fs::read_to_string(format!("/proc/{pid}/statm")).context(format!("process {pid}"))?;
-    let pages = text.split_whitespace().nth(1).and_then(|pages| pages.parse::<u64>().ok());
-    pages.map(|pages| pages * rustix::param::page_size() as u64).ok_or_else(|| Failure::new(text))
 }

@@ -21,6 +21,7 @@ pub mod partitions;
 pub mod pipelining;
 pub mod ports;
 pub mod recorder;
+pub mod resident;
 pub mod resp;
 pub mod scenarios;
 pub mod scratch;

@@ -5,7 +5,7 @@ use crema_tests::process::cluster::Cluster;
 use crema_tests::process::flood::{Flood, Form, full_cache};
 use crema_tests::process::ports::Use;
 use crema_tests::process::resp::{Client, Value, encode};
-use crema_tests::process::{Failure, Keeps, Scratch, binary, eventually, turn_alone};
+use crema_tests::process::{Failure, Keeps, Scratch, binary, eventually, resident, turn_alone};
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -49,20 +49,13 @@ fn set(prefix: &str, bytes: usize) -> String {
     format!("SET {prefix}# {}", "v".repeat(bytes))
 }
 
-/// The most bytes that were resident since the start of the process.
-fn peak_resident(pid: u32) -> u64 {
-    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
-    let kilobytes = status.lines().find_map(|line| line.strip_prefix("VmHWM:")?.strip_suffix("kB")).unwrap();
-    kilobytes.trim().parse::<u64>().unwrap() * 1024
-}
-
 /// Starts all nodes again, and checks the memory that they have needed.
 #[track_caller]
 fn restart_within(cluster: &mut Cluster, max_memory: u64) {
     cluster.restart_all().unwrap();
     cluster.wait_ready(PATIENCE).unwrap();
     for node in cluster.running() {
-        let peak = peak_resident(cluster.process(node).pid());
+        let peak = resident::peak(cluster.process(node).pid()).unwrap();
         assert!(peak <= max_memory * 105 / 100 + 32 * MB, "{} MB were resident", peak / MB);
     }
 }
@@ -131,10 +124,8 @@ fn the_memory_of_small_values_is_used_again_for_large_ones_and_an_alert_comes_be
 
 #[test]
 fn a_full_node_refuses_more_keys_at_once_than_it_has_room_for() {
-    // The code of a debug build is resident, too. With the final limit, the node could refuse a part of this data.
-    let (_cluster, mut client) = node(&["--max-memory=256mb", NO_DEADLINE]);
+    let (_cluster, mut client) = node(&["--max-memory=64mb", NO_DEADLINE]);
     for_each(&mut client, 0..5_000, &[&set("key", 8_000)]).unwrap();
-    expect(&mut client, "CONFIG SET maxmemory 64mb", Value::ok());
     let keys = |count| format!("key{:040}{}", 0, " absent".repeat(count));
     // The node counts its keys from time to time.
     eventually("a refusal", PATIENCE, || match client.call(&format!("EXISTS {}", keys(200_000))).unwrap() {

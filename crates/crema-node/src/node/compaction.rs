@@ -51,7 +51,7 @@ impl Measure {
 
     /// `limit` is 0 without one.
     fn of(data: u64, others: u64, limit: u64) -> Option<Measure> {
-        let waste = resident::bytes()?.saturating_sub(data + others);
+        let waste = resident::counted()?.saturating_sub(data + others);
         let scale = if limit > 0 { limit } else { data.max(LEAST_SCALE) };
         // A claim needs the memory of the keys that were evicted for it.
         let is_claimed = CLAIMS.recent() > scale / 6;
@@ -135,7 +135,7 @@ async fn compact(client: &Client, front: &FrontConfig) {
         let replicas = Vec::from_iter(client.view().own_replicas().map(Arc::downgrade));
         let limit = front.node_memory();
         let is_urgent = limit > 0
-            && resident::bytes().is_some_and(|resident| resident + CLAIMS.recent() > limit + BASE - limit / 4);
+            && resident::counted().is_some_and(|resident| resident + CLAIMS.recent() > limit + BASE - limit / 4);
         for replica in replicas {
             while replica.upgrade().is_some_and(|replica| pass.step(&replica.table())) {
                 match is_urgent {

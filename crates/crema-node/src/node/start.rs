@@ -228,7 +228,7 @@ impl Core {
         let log_stats = storage.as_ref().and_then(Storage::log_stats);
         let clients = ClientMemory::new(match config.memory.max_memory {
             0 => memory::for_clients_unlimited(),
-            limit => memory::for_clients(limit, resident::bytes().unwrap_or(limit), 0),
+            limit => memory::for_clients(limit, resident::counted().unwrap_or(limit), 0),
         });
         let front = Arc::new(front_config(config, certificates.tls.clone(), clients.clone(), entropy()?));
         let book = Arc::new(Mutex::new(AddressBook::new(config.gossip.auto_add_peers)));

@@ -300,7 +300,7 @@ async fn follow_resident(driver: Option<DriverHandle>, front: &FrontConfig, limi
             crate::clock::next_multiple_of(memory::CHECK_INTERVAL).await;
         }
         // Reads /proc, so it does not wait for a disk.
-        let Some(resident) = resident::bytes() else { return };
+        let Some(resident) = resident::counted() else { return };
         clients.approach(memory::for_clients(limit, resident + pressure.given_up() + CLAIMS.recent(), clients.used()));
         let Some(driver) = &driver else { continue };
         if !CLAIMS.fits(memory::BURST_BYTES) {
