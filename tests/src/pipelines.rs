@@ -13,7 +13,7 @@ const APPENDS_PER_GENERATION: u64 = 40;
 const SCRIPT: &str = "local replies = {} for i, line in ipairs(ARGV) do local words = {} \
     for word in line:gmatch('%S+') do words[#words + 1] = word end \
     replies[i] = redis.call(unpack(words)) end return replies";
-/// After these errors, a write was not executed or has an unknown outcome, and later pushes must not run.
+/// After these errors, a write was not executed or has an unknown outcome, and later writes must not run.
 const FAILURES: [&str; 6] = ["CLUSTERDOWN", "TRYAGAIN", "LOADING", "BUSY", "NOTEXECUTED", "UNKNOWN"];
 /// A node that pauses can end a script.
 const SLOW_SCRIPT: &str = "ERR the script ran for too long";
@@ -167,6 +167,11 @@ fn is_failure(end: &End) -> bool {
     error_of(end).is_some_and(|text| FAILURES.iter().any(|code| text.starts_with(code)))
 }
 
+/// Whether a request was not executed, or has an unknown outcome.
+pub fn has_failure(ends: &[End]) -> bool {
+    ends.iter().any(is_failure)
+}
+
 /// Whether each request got a reply that is no error.
 pub fn all_answered(ends: &[End]) -> bool {
     ends.iter().all(|end| end.is_some() && error_of(end).is_none())
@@ -267,7 +272,8 @@ impl Pipelines {
         Access { shard, is_list, step }
     }
 
-    /// Takes a pipeline that has reached its node in one piece at the time `call`. Its connection had no open request.
+    /// Takes a pipeline that has begun at the time `call`, when its connection had no open request. All of it has reached
+    /// the node before the client got an error.
     pub fn record(&mut self, call: u64, pipeline: &[Request], ends: &[End]) {
         let first = self.history.len();
         for (at, (request, end)) in pipeline.iter().zip(ends).enumerate() {
@@ -310,13 +316,20 @@ impl Pipelines {
     fn check_refusal(&mut self, pipeline: &[Request], ends: &[End], first: usize) {
         let (Some((request, earlier)), Some(end)) = (pipeline.split_last(), ends.last()) else { return };
         let mut failed = (0..earlier.len()).filter(|at| earlier[*at].is_write() && is_failure(&ends[*at]));
-        let may_be_refused = request.is_write() && (self.is_strict || !request.is_plain());
+        let is_refused = |end: &End| error_of(end).is_some_and(|text| text.starts_with(AFTER_FAILURE));
+        // A read can be in the run of a write.
+        let may_be_refused = request.is_write() || ends[..earlier.len()].last().is_some_and(is_refused);
+        let depends_on = |earlier: &Request| {
+            self.is_strict
+                || request.only_shard().is_some() && request.only_shard() == earlier.only_shard()
+                || !self.tags_may_meet && !request.is_plain() && request.waits_for(earlier, false)
+        };
         let Transaction { outcome, ret, .. } = self.history[first + earlier.len()];
         let mut wrong = None;
-        if error_of(end).is_some_and(|text| text.starts_with(AFTER_FAILURE)) {
+        if is_refused(end) {
             wrong = (!may_be_refused || failed.next().is_none()).then_some("was refused without a reason");
-        } else if may_be_refused && outcome == Outcome::Ok && !self.tags_may_meet {
-            for at in failed.filter(|at| request.waits_for(&earlier[*at], self.is_strict)) {
+        } else if request.is_write() && outcome == Outcome::Ok {
+            for at in Vec::from_iter(failed.filter(|at| depends_on(&earlier[*at]))) {
                 let failed = &mut self.history[first + at];
                 match failed.outcome {
                     Outcome::Fail => wrong = Some("has run after a failed write"),

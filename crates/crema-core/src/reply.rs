@@ -153,6 +153,12 @@ impl Reply {
         matches!(self, Reply::Error(_)) || matches!(self, Reply::Encoded(reply) if reply.starts_with(b"-"))
     }
 
+    /// See [`OpError::is_drop`].
+    #[inline]
+    pub fn is_drop(&self) -> bool {
+        matches!(self, Reply::Error(error) if error.is_drop())
+    }
+
     /// Accounted bytes, equal on all replicas, because sessions keep replies.
     pub fn size(&self) -> usize {
         16 + match self {

@@ -51,7 +51,18 @@ impl ClientResult {
     #[inline]
     pub(crate) fn is_failure(&self) -> bool {
         let ClientResult::Reply(reply) = self else { return true };
-        matches!(reply, Reply::Error(OpError::ScriptsBusy | OpError::TooManyWaiters | OpError::Unstaged))
+        reply.is_drop() || matches!(reply, Reply::Error(OpError::TooManyWaiters))
+    }
+
+    /// Whether the later writes of its connection must not run. A moved request is routed again, and one that is refused
+    /// behind another failure adds nothing to that.
+    #[inline]
+    pub(crate) fn breaks_chain(&self) -> bool {
+        match self {
+            ClientResult::Mixed(results) => results.last().is_some_and(ClientResult::breaks_chain),
+            ClientResult::NotApplied(Refusal::WrongShard | Refusal::AfterFailure) => false,
+            result => result.is_failure(),
+        }
     }
 }
 

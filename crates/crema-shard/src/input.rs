@@ -235,6 +235,17 @@ pub struct ClientRequest {
     pub planned_in: crema_core::Epoch,
     /// Whether the commands of its run would have to keep their order in different shards, too.
     pub is_ordered: bool,
+    /// `None` unless it is a write that must not run after an earlier one of its connection was dropped.
+    pub follows: Option<Follows>,
+}
+
+/// The earlier writes of its connection on which a write depends. See `docs/design/pipelines.md`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Follows {
+    /// The oldest request that had no result when the write left. The client knows the outcome of those before it.
+    pub oldest_open: Token,
+    /// Otherwise it depends only on the writes at its own shard.
+    pub in_all_shards: bool,
 }
 
 /// See [`ClientRequest::planned_in`].

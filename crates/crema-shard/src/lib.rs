@@ -70,8 +70,8 @@ pub use effect::{
 pub use group::ReadMode;
 pub use host::{Host, HostStatus, ShardStatus};
 pub use input::{
-    ANY_EPOCH, BackupRequest, ClientRequest, ConnId, Input, JobId, LeaderHint, ReadLevel, Target, TaskId, Token,
-    WaitSignal,
+    ANY_EPOCH, BackupRequest, ClientRequest, ConnId, Follows, Input, JobId, LeaderHint, ReadLevel, Target, TaskId,
+    Token, WaitSignal,
 };
 pub use leader::MemoryOptions;
 pub use message::{Channel, NodeAddrs, NodeRequest};

@@ -119,6 +119,7 @@ impl Caches {
                 deadline,
                 planned_in: crema_shard::ANY_EPOCH,
                 is_ordered: false,
+                follows: None,
             }
         };
         world.report(client.node, request(Token(u64::MAX), Target::Nodes, reports));

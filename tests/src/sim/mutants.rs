@@ -31,7 +31,7 @@ const fn hunt(mutant: Mutant, name: &'static str, within: u64) -> Hunt {
 }
 
 /// The bounds are several times the observed numbers. A row without a comment is found by the checks of its `load`.
-pub const HUNTS: [Hunt; 78] = [
+pub const HUNTS: [Hunt; 79] = [
     // Found by a client that reads its own write.
     hunt(Mutant::AckBeforeApply, "ack-before-apply", 20),
     // Found by linearizability.
@@ -123,6 +123,12 @@ pub const HUNTS: [Hunt; 78] = [
     },
     Hunt { load: Load::Pipelines, ..hunt(Mutant::PushOvertakes, "push-overtakes", 20) },
     Hunt { load: Load::Pipelines, ..hunt(Mutant::PushAfterFailure, "push-after-failure", 40) },
+    Hunt {
+        load: Load::Pipelines,
+        faults: "pause,kill",
+        always: true,
+        ..hunt(Mutant::WriteAfterDrop, "write-after-drop", 20)
+    },
     Hunt { load: Load::Pipelines, ..hunt(Mutant::LeaseReadOvertakes, "lease-read-overtakes", 20) },
     Hunt { load: Load::Pipelines, ..hunt(Mutant::DelayedReadEarly, "delayed-read-early", 20) },
     Hunt { load: Load::Pipelines, ..hunt(Mutant::DelayedReadOvertaken, "delayed-read-overtaken", 20) },
@@ -254,7 +260,8 @@ pub const HUNTS: [Hunt; 78] = [
 ];
 
 /// Random faults seldom meet these. A scenario or a schedule finds each.
-pub const IN_SCENARIOS: [Mutant; 56] = [
+pub const IN_SCENARIOS: [Mutant; 57] = [
+    Mutant::DropHaltsNothing,
     Mutant::ReadOvertakes,
     Mutant::StatesFromLeaders,
     Mutant::CutMillisecond,

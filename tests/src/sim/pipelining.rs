@@ -6,7 +6,7 @@ use super::caches::{Caches, Turn};
 use super::collections::request::{PATIENCE, bytes_of, plain, plan};
 use super::faults::{Fault, Faults};
 use super::world::{Finished, MS, World};
-use crate::pipelines::{End, Pipelines, Request, all_answered};
+use crate::pipelines::{End, Pipelines, Request, all_answered, has_failure};
 use crate::process::load::tag_per_shard;
 use crate::process::resp::{self, Value};
 use crema_core::command::{Caller, OwnedArgs, Parsed, prepare};
@@ -15,12 +15,15 @@ use crema_shard::client::request::{Arrival, Pending, Planned, Routing, Rule, Run
 use crema_shard::sim::rng::Rng;
 use crema_shard::{ClientRequest, ClientResult, ConnId, Destination, RoutingView, Token};
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 const CLIENTS: u64 = 12;
 /// The timers after those of the clients.
 const CACHE_TIMERS: u64 = 8;
 /// With more, the clients would rarely meet at a key.
 const MOST_SHARDS: usize = 4;
+/// Deadlines near the time of an election. Many writes then expire just before their shard serves again.
+const SHORT_PATIENCE_MS: [u64; 2] = [300, 900];
 
 struct Client {
     node: NodeId,
@@ -28,11 +31,14 @@ struct Client {
     process: u64,
     conn: ConnId,
     sequencer: Sequencer,
+    patience: Duration,
     /// Requests of earlier pipelines. A token, which is also a position, counts all requests.
     before: u64,
     call: u64,
     /// Empty between two pipelines.
     pipeline: Vec<Request>,
+    /// The end of the pipeline, until it arrives. So its requests have later deadlines.
+    rest: Vec<Request>,
     /// Of the requests that have had their turn.
     ends: Vec<End>,
     open: BTreeMap<Token, Pending>,
@@ -49,6 +55,7 @@ enum Lease {
 pub struct Pipelining {
     rng: Rng,
     rule: Rule,
+    patience: Duration,
     first_timer: u64,
     clients: Vec<Client>,
     /// Each use of a cached value is a read in the history.
@@ -77,10 +84,12 @@ impl Pipelining {
             .collect();
         let mut pipelines = Pipelines::new(rng.fork(), "pipelines", tags, rule == Rule::Strict);
         pipelines.tags_may_meet = begin_together || faults.has(Fault::Merge);
+        let [least, most] = SHORT_PATIENCE_MS;
+        let patience = if rng.permille(400) { Duration::from_millis(rng.range(least, most)) } else { PATIENCE };
         let mut clients = Vec::new();
         for timer in first_timer..first_timer + CLIENTS {
             world.remind(rng.below(50 * MS), timer);
-            clients.push(Client::connect(world, *rng.pick(&world.alive())));
+            clients.push(Client::connect(world, *rng.pick(&world.alive()), patience));
         }
         let caches = rng.permille(350).then(|| Caches::new(world, rng.fork()));
         (0..CACHE_TIMERS)
@@ -91,6 +100,7 @@ impl Pipelining {
         Pipelining {
             rng,
             rule,
+            patience,
             pause,
             first_timer,
             clients,
@@ -116,11 +126,15 @@ impl Pipelining {
         if !client.is_connected(world) || self.rng.permille(10) {
             self.reconnect(world, i);
         } else if !client.pipeline.is_empty() {
+            client.send_more(self.rng.range(0, 3) as usize);
             // Delayed reads may have waited long enough.
             self.advance(world, i);
         } else if active && world.host(client.node).is_some_and(|host| !host.view().shards.is_empty()) {
             self.time += 1;
             (client.call, client.pipeline) = (self.time, self.pipelines.draw());
+            if self.rng.permille(300) {
+                client.rest = client.pipeline.split_off(self.rng.range(1, client.pipeline.len() as u64) as usize);
+            }
             self.advance(world, i);
         }
     }
@@ -170,7 +184,8 @@ impl Pipelining {
     }
 
     fn record(&mut self, i: usize) {
-        let Client { before, call, pipeline, ends, .. } = &mut self.clients[i];
+        let Client { before, call, pipeline, rest, ends, .. } = &mut self.clients[i];
+        rest.clear();
         *before += pipeline.len() as u64;
         self.pipelines.record(*call, &std::mem::take(pipeline), &std::mem::take(ends));
     }
@@ -182,7 +197,7 @@ impl Pipelining {
             world.close(client.node, client.conn);
         }
         let node = if alive.is_empty() { client.node } else { *self.rng.pick(&alive) };
-        *client = Client::connect(world, node);
+        *client = Client::connect(world, node, self.patience);
     }
 
     /// Looks at the new results. It leaves them in the world.
@@ -212,7 +227,7 @@ impl Pipelining {
 
     /// Reads all keys. Call this after [`Pipelining::close`].
     pub fn read_all(&mut self, world: &mut World) {
-        let client = Client::connect(world, *self.rng.pick(&world.alive()));
+        let client = Client::connect(world, *self.rng.pick(&world.alive()), PATIENCE);
         (self.time, self.has_read_all) = (self.time + 1, false);
         self.clients.push(Client { call: self.time, pipeline: self.pipelines.last_reads(), ..client });
         self.advance(world, 0);
@@ -220,10 +235,17 @@ impl Pipelining {
 }
 
 impl Client {
-    fn connect(world: &mut World, node: NodeId) -> Client {
+    fn connect(world: &mut World, node: NodeId, patience: Duration) -> Client {
         let (process, conn) = (world.process(node), world.connect());
-        let (sequencer, (pipeline, ends, open)) = (Sequencer::new(conn, PATIENCE), Default::default());
-        Client { node, process, conn, sequencer, before: 0, call: 0, pipeline, ends, open }
+        let (sequencer, (pipeline, rest, ends, open)) = (Sequencer::new(conn, patience), Default::default());
+        Client { node, process, conn, sequencer, patience, before: 0, call: 0, pipeline, rest, ends, open }
+    }
+
+    /// So many further requests arrive. After an error, they would begin a new chain.
+    fn send_more(&mut self, count: usize) {
+        if !has_failure(&self.ends) {
+            self.pipeline.extend(self.rest.drain(..count.min(self.rest.len())));
+        }
     }
 
     fn is_connected(&self, world: &World) -> bool {
@@ -234,7 +256,7 @@ impl Client {
         let (commands, token) =
             (self.pipeline[self.ends.len()].commands(), Token(self.before + self.ends.len() as u64));
         let commands = Vec::from_iter(commands.iter().map(|words| OwnedArgs::new(words.iter().map(String::as_bytes))));
-        let routing = Routing { pipeline: self.sequencer.pipeline(rule), ..Routing::new(view) };
+        let routing = Routing { pipeline: self.sequencer.pipeline(), ..Routing::new(view) };
         let planned = plan(routing, &commands).expect("a valid request");
         self.ends.push(None);
         let (began, reads) = (world.clock(self.node).mono, world.options().local_reads && !world.paused(self.node));
@@ -277,7 +299,7 @@ impl Client {
 
     fn send(&mut self, world: &World, view: &RoutingView, Planned { request, reply }: Planned, arrival: Arrival) {
         let token = Token(arrival.position);
-        let request = request.of(self.conn, token, world.options().reply_room, arrival.began.after(PATIENCE));
+        let request = request.of(self.conn, token, world.options().reply_room, arrival.began.after(self.patience));
         self.sequencer.push(ClientRequest { planned_in: view.epoch, ..request }, arrival);
         self.open.insert(token, reply);
     }

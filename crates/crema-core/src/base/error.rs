@@ -124,6 +124,15 @@ pub enum OpError {
     DiskFull,
 }
 
+impl OpError {
+    /// Whether the shard has given the write up: it was too late, or needed a shard that does not serve. After other
+    /// errors, a write counts as executed.
+    #[inline]
+    pub fn is_drop(self) -> bool {
+        matches!(self, OpError::ScriptsBusy | OpError::Unavailable { .. } | OpError::Unstaged)
+    }
+}
+
 /// Why a shard does not serve.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Unavailable {

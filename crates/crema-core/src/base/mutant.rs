@@ -90,6 +90,10 @@ pub enum Mutant {
     PushOvertakes,
     /// A push runs although an earlier write of its pipeline has failed.
     PushAfterFailure,
+    /// A gateway goes on with the writes of a connection after it has dropped an earlier one.
+    WriteAfterDrop,
+    /// A session executes the writes behind one that its leader has dropped.
+    DropHaltsNothing,
     /// A read under a lease ignores the open writes of its connection.
     LeaseReadOvertakes,
     /// A delayed read does not wait for the earlier requests of its connection.
@@ -278,7 +282,7 @@ pub enum Mutant {
 
 impl Mutant {
     /// All faults.
-    pub const ALL: [Mutant; 134] = [
+    pub const ALL: [Mutant; 136] = [
         Mutant::AckBeforeApply,
         Mutant::ReusedReadContext,
         Mutant::PersistAfterSend,
@@ -321,6 +325,8 @@ impl Mutant {
         Mutant::PartialAsRefused,
         Mutant::PushOvertakes,
         Mutant::PushAfterFailure,
+        Mutant::WriteAfterDrop,
+        Mutant::DropHaltsNothing,
         Mutant::LeaseReadOvertakes,
         Mutant::DelayedReadEarly,
         Mutant::DelayedReadOvertaken,

@@ -86,6 +86,8 @@ pub const STATE_QUORUM_VERSION: u32 = 16;
 pub const SCRATCH_VERSION: u32 = 16;
 /// The first one in which nodes report a shard that fills its apply thread.
 pub const THREAD_VERSION: u32 = 16;
+/// The first one in which a session lets no write run behind a dropped one, until its gateway has decided about it.
+pub const CHAIN_VERSION: u32 = 17;
 /// The first one in which any shard coordinates cross-shard requests, and ranks replace the global lock.
 pub const RANK_VERSION: u32 = 16;
 /// The table can say which node restores a backup.

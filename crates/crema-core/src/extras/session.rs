@@ -9,6 +9,9 @@
 //!
 //! A session keeps each reply until its gateway has confirmed it with the low mark. While it keeps too many bytes, its
 //! next write waits. A [run](crate::Run) uses a number for each command. Its replies are kept as one, under the first.
+//!
+//! When a write is dropped, its gateway replaces the writes that depend on it. Two rules keep their earlier copies from
+//! running: the session is *halted* until the gateway has confirmed the drop, and a copy with an older low mark gets Gap.
 
 use super::part::{ItemKind, Part, Saved};
 use crate::ids::{Incarnation, LogIndex, Seq, SessionId, ShardId};
@@ -19,7 +22,7 @@ use crate::mutant::{Mutant, planted};
 use crate::reply::{Outcome, Reply, decode_outcome, encode_outcome};
 use crate::slot::Slot;
 use crate::time::{LogTime, shifted};
-use crate::version::LogVersion;
+use crate::version::{CHAIN_VERSION, LogVersion};
 use crate::wire::{detach, digest_of, put, set_last_length, take};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -65,10 +68,12 @@ pub enum Verdict {
     Execute,
     /// It was executed, with this reply.
     Again(Reply),
-    /// An earlier write is missing.
+    /// An earlier write is missing, or the gateway has sent this copy before it raised the low mark.
     Gap,
     /// It is the next write, but the gateway must first confirm replies.
     Full,
+    /// It is the next write, but the one before it was dropped, and the gateway does not know that yet.
+    Halted,
     /// It is finished, or its reply was dropped.
     Unknown,
     /// The session does not exist.
@@ -107,6 +112,11 @@ impl Session {
         self.kept.push_back(Kept { seq, slot, reply, bytes, digest });
     }
 
+    /// The number of its last write, if that was dropped and is not confirmed.
+    fn dropped(&self) -> Option<u64> {
+        self.kept.back().filter(|kept| kept.reply.is_drop() && !planted(Mutant::DropHaltsNothing)).map(|kept| kept.seq)
+    }
+
     /// Takes a reply from a snapshot. `None` if it is malformed.
     fn restore_reply(&mut self, item: &Bytes, bytes: &mut &[u8], max_bytes: usize) -> Option<()> {
         let (seq, slot): (u64, Option<Slot>) = take(bytes).ok()?;
@@ -141,6 +151,8 @@ pub struct Sessions {
     now: LogTime,
     /// Whether its version drops no reply.
     keeps_all: bool,
+    /// See [`CHAIN_VERSION`].
+    has_chains: bool,
 }
 
 impl Sessions {
@@ -148,6 +160,7 @@ impl Sessions {
     #[inline]
     pub(crate) fn begin(&mut self, version: LogVersion, before: LogTime, now: LogTime) {
         (self.now, self.keeps_all) = (now, version.at_least(8) && !planted(Mutant::DroppedReply));
+        self.has_chains = version.at_least(CHAIN_VERSION);
         if version.at_least(8) && before.0 / SWEEP_MS != now.0 / SWEEP_MS {
             for s in self.by_id.values_mut().filter(|s| now.0.saturating_sub(s.used_at.0) > SESSION_REPLY_MS) {
                 (s.kept, s.bytes) = (VecDeque::new(), 0);
@@ -240,23 +253,28 @@ impl Sessions {
                 Err(_) => Verdict::Unknown,
             };
         }
-        if seq != s.last.max(s.low) + 1 {
+        if seq != s.last.max(s.low) + 1 || self.has_chains && tag.low.0 < s.low {
             return Verdict::Gap;
+        }
+        if self.has_chains && s.dropped().is_some() {
+            return Verdict::Halted;
         }
         if self.keeps_all && is_full(s.kept.len(), s.bytes) { Verdict::Full } else { Verdict::Execute }
     }
 
-    /// For an entry with these writes.
-    pub(crate) fn forecast(&self, tags: impl Iterator<Item = SessionTag>) -> Forecast {
+    /// For an entry of this version with these writes.
+    pub(crate) fn forecast(&self, version: LogVersion, tags: impl Iterator<Item = SessionTag>) -> Forecast {
         let mut sessions = BTreeMap::new();
         for (id, s) in tags.filter_map(|tag| Some((tag.session, self.by_id.get(&tag.session)?))) {
             sessions.entry(id).or_insert_with(|| Expected {
+                low: s.low,
                 finished: s.last.max(s.low),
+                dropped: s.dropped(),
                 kept: s.kept.iter().map(|kept| (kept.seq, kept.bytes)).collect(),
                 bytes: s.bytes,
             });
         }
-        Forecast(sessions)
+        Forecast { sessions, has_chains: version.at_least(CHAIN_VERSION) }
     }
 
     /// As [`Sessions::judge`], without a change. `None` if the write has not been executed.
@@ -360,11 +378,17 @@ fn is_full(replies: usize, bytes: usize) -> bool {
 
 /// Predicts what [`Sessions::judge`] will say about the writes of the next entry. Give them to it in order.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Forecast(BTreeMap<SessionId, Expected>);
+pub(crate) struct Forecast {
+    sessions: BTreeMap<SessionId, Expected>,
+    has_chains: bool,
+}
 
 #[derive(Clone, Debug)]
 struct Expected {
+    low: u64,
     finished: u64,
+    /// See [`Session::dropped`].
+    dropped: Option<u64>,
     /// The number and the size of each reply.
     kept: VecDeque<(u64, usize)>,
     bytes: usize,
@@ -373,23 +397,31 @@ struct Expected {
 impl Forecast {
     /// Whether the write is the next one of its session.
     pub(crate) fn is_next(&mut self, tag: SessionTag) -> bool {
-        let Some(s) = self.0.get_mut(&tag.session) else { return false };
-        s.finished = s.finished.max(tag.low.0);
+        let Some(s) = self.sessions.get_mut(&tag.session) else { return false };
+        (s.low, s.finished) = (s.low.max(tag.low.0), s.finished.max(tag.low.0));
+        s.dropped.take_if(|seq| *seq <= tag.low.0);
         while s.kept.front().is_some_and(|(seq, _)| *seq <= tag.low.0) {
             s.bytes -= s.kept.pop_front().map_or(0, |(_, bytes)| bytes);
         }
-        s.finished.checked_add(1) == Some(tag.seq.0) || planted(Mutant::ScriptRunsTwice) && tag.seq.0 <= s.finished
+        s.finished.checked_add(1) == Some(tag.seq.0) && !(self.has_chains && tag.low.0 < s.low)
+            || planted(Mutant::ScriptRunsTwice) && tag.seq.0 <= s.finished
     }
 
     /// See [`Verdict::Full`].
     pub(crate) fn is_full(&self, tag: SessionTag) -> bool {
-        self.0.get(&tag.session).is_some_and(|s| is_full(s.kept.len(), s.bytes))
+        self.sessions.get(&tag.session).is_some_and(|s| is_full(s.kept.len(), s.bytes))
     }
 
-    pub(crate) fn executed(&mut self, tag: SessionTag, reply_size: usize) {
-        if let Some(s) = self.0.get_mut(&tag.session) {
-            (s.finished, s.bytes) = (s.finished.max(tag.seq.0), s.bytes + reply_size);
-            s.kept.push_back((tag.seq.0, reply_size));
+    /// See [`Verdict::Halted`].
+    pub(crate) fn is_halted(&self, tag: SessionTag) -> bool {
+        self.has_chains && self.sessions.get(&tag.session).is_some_and(|s| s.dropped.is_some())
+    }
+
+    pub(crate) fn executed(&mut self, tag: SessionTag, reply: &Reply) {
+        if let Some(s) = self.sessions.get_mut(&tag.session) {
+            (s.finished, s.bytes) = (s.finished.max(tag.seq.0), s.bytes + reply.size());
+            s.dropped = reply.is_drop().then_some(tag.seq.0);
+            s.kept.push_back((tag.seq.0, reply.size()));
         }
     }
 }
@@ -447,6 +479,20 @@ mod tests {
 
     fn tag(session: SessionId, seq: u64, low: u64) -> SessionTag {
         SessionTag { session, seq: Seq(seq), low: Seq(low) }
+    }
+
+    #[test]
+    fn no_copy_that_was_sent_before_a_drop_was_known_runs_behind_it() {
+        let mut r = Rig::new();
+        r.s.has_chains = true;
+        assert_eq!(r.judge(1, 0), Verdict::Execute);
+        r.s.executed(tag(r.id, 1, 0), None, &Reply::Error(crate::OpError::ScriptsBusy));
+        assert_eq!(r.judge(2, 0), Verdict::Halted);
+        r.execute(2, 1);
+        assert_eq!([r.judge(3, 0), r.judge(2, 0)], [Verdict::Gap, Verdict::Again(Reply::Int(2))]);
+        // The gateway has given up number 3.
+        r.execute(4, 3);
+        assert_eq!([r.judge(5, 2), r.judge(5, 3)], [Verdict::Gap, Verdict::Execute]);
     }
 
     struct Rig {

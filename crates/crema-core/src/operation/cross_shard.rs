@@ -34,9 +34,9 @@ pub enum Link {
     /// Its failure concerns no other request.
     #[default]
     None,
-    /// Its failure breaks this *chain*. A connection begins a new one after each failure that it has seen.
+    /// Its failure breaks this *chain*. Only nodes of 0.2.0 and earlier send it.
     Plain(u64),
-    /// The same, and it is refused if the chain is broken.
+    /// The same, and it is refused if the chain is broken. A connection begins a new one after each failure.
     Dependent(u64),
 }
 

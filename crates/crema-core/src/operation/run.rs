@@ -96,11 +96,11 @@ impl<'a> Run<'a> {
         Run { count: self.count - commands, ops: &self.ops[bytes..], ..self }
     }
 
-    /// The request in which each command that `is_refused` gets only `error`. The other commands stay.
-    pub fn refusing(self, error: OpError, is_refused: impl Fn(&Op<'_>) -> bool) -> Bytes {
+    /// The request in which each command that `is_refused` gets only `error`. That also takes the command's position.
+    pub fn refusing(self, error: OpError, is_refused: impl Fn(&Op<'_>, u32) -> bool) -> Bytes {
         let mut ops = Vec::new();
-        for (op, encoded) in self.commands() {
-            match op.filter(&is_refused).and_then(|op| op.slot()) {
+        for ((op, encoded), position) in self.commands().zip(0..) {
+            match op.filter(|op| is_refused(op, position)).and_then(|op| op.slot()) {
                 Some(slot) => Op::from(Refuse { slot, error }).encode(&mut ops),
                 None => ops.extend_from_slice(encoded),
             }

@@ -95,7 +95,7 @@ pub struct ScriptEffects<'a> {
     pub reply: &'a [u8],
 }
 
-/// Replaces a request, or a command of a run, that its leader does not execute. It uses the request's number in its
+/// Replaces a request, or a command of a run, that its leader or its gateway has given up. It uses the request's number in its
 /// session, so that no copy of the request executes later.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Refuse {

@@ -153,6 +153,7 @@ fn op_error(out: &mut BytesMut, e: &OpError, name: &str) {
         OpError::TooManyWaiters | OpError::Unstaged | OpError::Unavailable { .. } => {
             error(out, format!("TRYAGAIN {e}").as_bytes())
         }
+        OpError::AfterFailure => error(out, AFTER_FAILURE.as_bytes()),
         OpError::BusyKey => error(out, format!("BUSYKEY {e}").as_bytes()),
         e => err(out, e.to_string().as_bytes()),
     }
@@ -160,6 +161,9 @@ fn op_error(out: &mut BytesMut, e: &OpError, name: &str) {
 
 /// The error for a slot that its shard no longer has.
 pub const MOVING: &str = "TRYAGAIN the slot is moving between shards; the command was not executed";
+/// For a write behind a dropped one. No library repeats a command after this code.
+pub const AFTER_FAILURE: &str =
+    "NOTEXECUTED an earlier write has failed; the command was not executed. Send it again after that write";
 
 #[cfg(test)]
 mod tests {

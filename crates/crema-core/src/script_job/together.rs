@@ -51,7 +51,7 @@ impl<'r> Together<'r> {
             let reply = if count == 1 { all.next()? } else { Reply::Array(all.by_ref().take(count).collect()) };
             let (reply, is_next) =
                 (reply.packed(false), sessions.is_next(request.tag) && !sessions.is_full(request.tag));
-            is_next.then(|| sessions.executed(request.tag, reply.size())).map(|()| reply)
+            is_next.then(|| sessions.executed(request.tag, &reply)).map(|()| reply)
         };
         self.requests.iter().map(reply).collect()
     }

@@ -153,6 +153,13 @@ pub(super) fn run(
     }
 }
 
+/// The cross-shard session goes on after a drop, because its requests name their chains. A further drop always passes.
+fn is_halted(request: &JobRequest, sessions: &Forecast) -> bool {
+    sessions.is_halted(request.tag)
+        && !CrossShard::uses_cross_shard_session(&request.ops)
+        && !request.refusal.is_some_and(OpError::is_drop)
+}
+
 /// `first` are the replies of the requests that the runner has executed already.
 fn attempt(start: TxnStart, requests: &[JobRequest], mut runner: Runner<'_>, first: Vec<Reply>) -> JobResult {
     let (TxnStart { id, mut sessions, broken: broken_before, .. }, write_set) = (start, runner.write_set);
@@ -165,7 +172,7 @@ fn attempt(start: TxnStart, requests: &[JobRequest], mut runner: Runner<'_>, fir
             break;
         }
         write_set.speculation.iter().for_each(|speculation| speculation.begin_request());
-        if !sessions.is_next(request.tag) || sessions.is_full(request.tag) {
+        if !sessions.is_next(request.tag) || sessions.is_full(request.tag) || is_halted(request, &sessions) {
             replies.push((request.tag, Vec::new()));
             continue;
         }
@@ -247,7 +254,7 @@ impl<'j> Runner<'j> {
     fn answer(&mut self, request: &JobRequest, reply: Reply, sessions: &mut Forecast) -> Vec<u8> {
         self.bytes += reply.size();
         self.result.answered += 1;
-        sessions.executed(request.tag.after(reply.commands() - 1), reply.size());
+        sessions.executed(request.tag.after(reply.commands() - 1), &reply);
         encode_reply(reply)
     }
 

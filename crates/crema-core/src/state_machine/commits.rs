@@ -145,7 +145,7 @@ impl StateMachine {
                     Outcome::Reply(reply)
                 }
                 (Verdict::Again(reply), None) => Outcome::Reply(reply),
-                (Verdict::Execute | Verdict::Full | Verdict::Gap, None) => Outcome::Gap,
+                (Verdict::Execute | Verdict::Full | Verdict::Halted | Verdict::Gap, None) => Outcome::Gap,
                 (Verdict::Unknown, None) => Outcome::Unknown,
                 (Verdict::NoSession, None) => Outcome::NoSession,
             };

@@ -5,7 +5,7 @@ use crate::error::OpError;
 use crate::extras::changes::Position;
 use crate::extras::commits::TxnId;
 use crate::extras::script_clock::ScriptClock;
-use crate::extras::session::{SessionTag, Sessions};
+use crate::extras::session::SessionTag;
 use crate::extras::uploads::{Upload, Uploads};
 use crate::log::codec::OpsRef;
 use crate::operation::cross_shard::CrossShard;
@@ -13,6 +13,7 @@ use crate::operation::expiry::EntryTime;
 use crate::operation::large::Uploaded;
 use crate::operation::run::Run;
 use crate::operation::watch::IfUnchanged;
+use crate::reply::Reply;
 use crate::script_job::{Base, Job, JobRequest, Predecessor, Reserve, TxnSetup, TxnStart};
 use crate::time::LogTime;
 
@@ -22,7 +23,7 @@ impl StateMachine {
     pub fn job(&self, stamp: LogTime, wall_offset: i64, mut requests: Vec<JobRequest>, reserve: Reserve) -> Job {
         let (base, upload) =
             (self.base_without_watches(stamp, wall_offset), upload_of(&self.extras.uploads, &mut requests));
-        refuse_copies(&self.extras.sessions, &[], &mut requests);
+        refuse_copies(self, &[], &mut requests);
         // The watch of another shard counts only in the cross-shard transaction that repeats the request.
         let holds = |watch: IfUnchanged| {
             !self.range.contains(watch.slot) || self.extras.watches.holds(watch.id, watch.keys, base.time.log_time)
@@ -46,7 +47,7 @@ impl StateMachine {
         TxnSetup { own_times, others, least_offered_bytes }: TxnSetup,
     ) -> Job {
         let upload = upload_of(&self.extras.uploads, &mut requests);
-        let sessions = self.extras.sessions.forecast(requests.iter().map(|request| request.tag));
+        let sessions = self.extras.sessions.forecast(self.version(), requests.iter().map(|request| request.tag));
         let broken = self.extras.commits.broken.clone();
         let cross_shard = Some(Box::new(TxnStart { id, sessions, own_times, others, least_offered_bytes, broken }));
         Job { cross_shard, upload, ..Job::new(requests, self.base(stamp, wall_offset), reserve) }
@@ -98,7 +99,7 @@ impl Job {
         {
             return None;
         }
-        refuse_copies(&machine.extras.sessions, &earlier.requests, &mut requests);
+        refuse_copies(machine, &earlier.requests, &mut requests);
         let mut base = machine.base_without_watches(stamp, wall_offset);
         base.position.index.0 += 1;
         Some(Job { inherited: Some(earlier.write_set), ..Job::new(requests, base, reserve) })
@@ -106,12 +107,12 @@ impl Job {
 }
 
 /// Marks the requests that `apply` will not execute, after it has applied the `earlier` ones.
-fn refuse_copies(sessions: &Sessions, earlier: &[(SessionTag, u32)], requests: &mut [JobRequest]) {
-    let mut sessions = sessions.forecast(requests.iter().map(|request| request.tag));
+fn refuse_copies(machine: &StateMachine, earlier: &[(SessionTag, u32)], requests: &mut [JobRequest]) {
+    let mut sessions = machine.extras.sessions.forecast(machine.version(), requests.iter().map(|request| request.tag));
     let mut executes = |tag: SessionTag, numbers: u32| {
         let is_next = sessions.is_next(tag);
         if is_next {
-            sessions.executed(tag.after(numbers - 1), 0);
+            sessions.executed(tag.after(numbers - 1), &Reply::Ok);
         }
         is_next
     };

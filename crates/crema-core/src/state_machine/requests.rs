@@ -40,10 +40,17 @@ impl StateMachine {
             self.table.touch(requests.iter().filter_map(|request| request.ops.first_key()));
         }
         for &Request { tag, ops, bytes } in requests {
-            let outcome = match self.extras.sessions.judge(tag, index) {
+            let verdict = match self.extras.sessions.judge(tag, index) {
+                // So a leader can drop many late scripts at once.
+                Verdict::Halted if matches!(ops, Ops::One(Op::Refuse(refuse)) if refuse.error.is_drop()) => {
+                    Verdict::Execute
+                }
+                verdict => verdict,
+            };
+            let outcome = match verdict {
                 Verdict::Execute if current.room < PLAIN_REPLY_BYTES => Outcome::Gap,
                 Verdict::Execute if current.one_waits && ops.iter().any(is_from_a_job) => Outcome::Gap,
-                Verdict::Full => {
+                Verdict::Full | Verdict::Halted => {
                     current.one_waits = true;
                     Outcome::Gap
                 }

@@ -60,6 +60,7 @@ async fn all_shards_answer(client: &Client) -> Option<()> {
         deadline,
         planned_in: ANY_EPOCH,
         is_ordered: false,
+        follows: None,
     };
     matches!(client.call(request).await?, ClientResult::Reply(reply) if !reply.is_error()).then_some(())
 }

@@ -185,6 +185,7 @@ fn request(conn: u64, token: u64) -> ClientRequest {
         deadline: MonoTime(u64::MAX),
         planned_in: crema_shard::ANY_EPOCH,
         is_ordered: false,
+        follows: None,
     }
 }
 

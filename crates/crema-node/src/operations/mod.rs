@@ -274,6 +274,7 @@ impl CacheClient {
             deadline,
             planned_in: crema_shard::ANY_EPOCH,
             is_ordered: false,
+            follows: None,
         };
         if is_blocking {
             // The host limits waiting commands. They must not use up the budget of the others.
@@ -327,6 +328,7 @@ impl CacheClient {
             deadline,
             planned_in: crema_shard::ANY_EPOCH,
             is_ordered: false,
+            follows: None,
         };
         reply_of(shared.waiting.execute(&shared.client, request, permit).await.ok_or(CacheError::Stopped)?, false)
     }

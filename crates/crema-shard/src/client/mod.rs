@@ -36,7 +36,7 @@ use crema_core::version::LARGE_VERSION;
 use crema_core::{LogIndex, NodeId, Now, OpError, OpsRef, Outcome, Reply, ShardId, Term};
 
 use blocking::{At, CrossShardWaits, Waits};
-use gateway::{Chains, Gateway};
+use gateway::Gateway;
 pub(crate) use messages::Messages;
 use messages::NodeMessage;
 use relaxed::{Due, RelaxedReads};
@@ -60,8 +60,6 @@ pub(crate) struct Clients {
     cross_shard_waits: CrossShardWaits,
     followers: RelaxedReads,
     next_round: u64,
-    /// Chains with a write that failed before the gateway. The gateway's writes are earlier ones, so they continue.
-    broken_chains: Chains,
     coordinators: coordinators::CoordinatorChoice,
     /// For requests, on the link to each peer.
     rooms: BTreeMap<NodeId, Room>,
@@ -80,7 +78,6 @@ impl Clients {
             cross_shard_waits: CrossShardWaits::default(),
             followers: RelaxedReads::default(),
             next_round: 0,
-            broken_chains: Chains::default(),
             coordinators: Default::default(),
             rooms: BTreeMap::new(),
             messages: Messages::default(),
@@ -98,7 +95,6 @@ impl Clients {
     pub(crate) fn connection_closed(&mut self, cx: &mut Context, now: Now, conn: ConnId) {
         self.dispatcher.connection_closed(conn);
         self.gateway.connection_closed(conn);
-        self.broken_chains.forget(Requester::Client(conn));
         self.waits.connection_closed(conn, now.mono);
         self.with_cross_shard_waits(cx, now, |waits, at| waits.connection_closed(conn, at));
         self.send_for_waits(cx);
@@ -133,6 +129,9 @@ impl Clients {
     /// Returns whether there were any.
     fn send_parts(&mut self, cx: &mut Context, now: Now) -> bool {
         let mut any = false;
+        while let Some(write) = self.gateway.next_dropped() {
+            self.dispatcher.note_drop(write);
+        }
         while let Some(part) = self.dispatcher.next_request() {
             match part {
                 Routed::ToShard(request) => self.submit_to_shard(cx, now, request),
@@ -153,11 +152,8 @@ impl Clients {
             let of_clients = cx.out.host.results.extract_if(.., |result| result.requester.client().is_some());
             cx.out.completions.extend(of_clients.filter_map(ShardResult::into_completion));
             self.dispatcher.take_results(&mut cx.out.completions, |conn| self.gateway.account(conn));
-            for (conn, ops, result) in self.dispatcher.take_failed() {
-                self.broken_chains.fail(Requester::Client(conn), &ops);
-                if result == ClientResult::Unknown {
-                    self.coordinators.keep(Requester::Client(conn), now.mono);
-                }
+            for conn in self.dispatcher.take_unknown() {
+                self.coordinators.keep(Requester::Client(conn), now.mono);
             }
             if !self.send_parts(cx, now) {
                 return any;
@@ -177,7 +173,6 @@ impl Clients {
             _ if request.ops.len() > PLAIN_OPS && !cx.allows_large() && needs_large(&request.ops) => {
                 Some(Refusal::TooLarge)
             }
-            _ if self.broken_chains.refuses(request.requester, &request.ops) => Some(Refusal::AfterFailure),
             shard if request.deadline <= now.mono => Some(Refusal::Busy(shard)),
             shard if request.write && cx.busy_shards.contains(shard, now.mono) => Some(Refusal::LongScript(shard)),
             shard if request.write || request.level == ReadLevel::Linearizable => cx.refusal(shard, now),
@@ -187,7 +182,7 @@ impl Clients {
         request.write |= Uploaded::is_needed(&request.ops, false);
         match refusal {
             Some(refusal) => {
-                self.broken_chains.fail(request.requester, &request.ops);
+                self.dispatcher.note_drop(request.id());
                 cx.out.host.results.push(ShardResult::new(request.id(), ClientResult::NotApplied(refusal)));
             }
             None => match request.level {
@@ -416,9 +411,7 @@ impl Clients {
         self.gateway.tick_uploads(&upload_reports::exchange(cx, now.mono));
         self.gateway.tick(now.mono, |node| cx.links.is_busy(node), &mut cx.out.host.results);
         self.messages.tick(cx, self.dispatcher.map(), now);
-        for (conn, ops) in self.dispatcher.tick(now.mono) {
-            self.broken_chains.fail(Requester::Client(conn), &ops);
-        }
+        self.dispatcher.tick(now.mono);
         self.waits.tick(now.mono);
         self.with_cross_shard_waits(cx, now, CrossShardWaits::tick);
         self.send_for_waits(cx);

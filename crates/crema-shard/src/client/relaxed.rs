@@ -156,6 +156,7 @@ mod tests {
     }
     fn read(token: u64) -> ShardRequest {
         ShardRequest {
+            rank: None,
             requester: crate::Requester::Client(ConnId(token % 2)),
             token: Token(token),
             to: S.into(),

@@ -113,6 +113,9 @@ impl Clients {
             self.dispatcher.allow_large();
             self.gateway.allow_large(cx.config.process().gateway());
         }
+        if state.cluster_version >= crema_core::version::CHAIN_VERSION {
+            self.gateway.allow_replacing();
+        }
     }
 
     /// Routes by the slots of the present table. `before` belongs to the previous one.

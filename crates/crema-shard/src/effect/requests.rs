@@ -6,6 +6,7 @@ use crate::input::{ClientRequest, ConnId, ReadLevel, Token};
 use bytes::Bytes;
 use crema_core::{MonoTime, ShardId};
 use std::hash::{Hash, Hasher};
+use std::num::NonZeroU64;
 
 /// Who sends a request, and gets its result. The requests of each one keep their order at a [`Destination`].
 ///
@@ -111,6 +112,8 @@ pub struct ShardRequest {
     pub room: u32,
     /// See [`ClientRequest::deadline`].
     pub deadline: MonoTime,
+    /// For a write with [`ClientRequest::follows`]. If it is dropped, so are those of its requester with a higher rank.
+    pub rank: Option<NonZeroU64>,
 }
 
 impl ShardRequest {
@@ -119,13 +122,13 @@ impl ShardRequest {
     pub(crate) fn of_client(request: &ClientRequest, to: Destination, token: Token) -> ShardRequest {
         let ClientRequest { conn, write, level, room, deadline, .. } = *request;
         let (requester, ops) = (Requester::Client(conn), request.ops.clone());
-        ShardRequest { requester, token, to, write, level, ops, room, deadline }
+        ShardRequest { requester, token, to, write, level, ops, room, deadline, rank: None }
     }
 
     /// A write of the node itself.
     pub(crate) fn write(from: (Requester, Token), to: Destination, ops: Bytes, deadline: MonoTime) -> ShardRequest {
         let ((requester, token), level) = (from, ReadLevel::Linearizable);
-        ShardRequest { requester, token, to, write: true, level, ops, room: 0, deadline }
+        ShardRequest { requester, token, to, write: true, level, ops, room: 0, deadline, rank: None }
     }
 
     /// Names it among all open requests.

@@ -137,6 +137,7 @@ impl Net {
             deadline,
             planned_in: crate::ANY_EPOCH,
             is_ordered: false,
+            follows: None,
         };
         self.hosts.get_mut(&NodeId(node)).unwrap().submit(self.now, request);
         (NodeId(node), token.0)

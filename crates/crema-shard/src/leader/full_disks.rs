@@ -28,7 +28,7 @@ pub(super) fn refuse_new_data(group: &Group, write: &mut QueuedWrite) {
     let ops = OpsRef::trusted(CrossShard::inner(&write.ops)).ok();
     let adding = ops.and_then(|ops| ops.iter().find(Op::adds_data));
     let replacement = match (Run::of_request(&write.ops), adding, &mut write.script) {
-        (Some(run), ..) => Some(run.refusing(error, |op| op.adds_data())),
+        (Some(run), ..) => Some(run.refusing(error, |op, _| op.adds_data())),
         (None, None, _) => None,
         (None, Some(_), Some(script)) => return script.refusal = Some(error),
         (None, Some(op), None) => {

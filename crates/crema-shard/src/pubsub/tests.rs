@@ -42,6 +42,7 @@ impl Node {
             deadline: MonoTime(9),
             planned_in: crate::ANY_EPOCH,
             is_ordered: false,
+            follows: None,
         };
         let (deliveries, done) = (&mut self.deliveries, &mut self.done);
         let at = At { now: MonoTime(1), account: Some(&self.account) };

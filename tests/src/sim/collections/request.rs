@@ -48,7 +48,7 @@ pub(in crate::sim) fn send_split(
     send_all(world, node, conn, &lines_of(text), true)
 }
 
-fn lines_of(text: &str) -> Vec<OwnedArgs> {
+pub(in crate::sim) fn lines_of(text: &str) -> Vec<OwnedArgs> {
     text.split("; ").map(|line| OwnedArgs::new(line.split(' ').map(str::as_bytes))).collect()
 }
 

@@ -198,24 +198,6 @@ fn a_follower_gets_no_lease_without_a_prepare_that_was_reported_early() {
 }
 
 #[test]
-fn a_chain_that_one_coordinator_has_broken_stays_broken_at_the_next_one() {
-    use crema_core::operation::cross_shard::{CrossShard, Link};
-    let mut s = super::cross_shard::four_shards(4, 1);
-    let (node, conn) = (s.leader(), s.world.connect());
-    s.world.kill(s.world.leader(ShardId(3)).unwrap());
-    s.run(2_000);
-    let mut write = |link, keys: [&str; 2]| {
-        let ops = keys.map(|key| Command::Incr.encode(key).slice(1..)).concat();
-        let ops = CrossShard { link, ..CrossShard::of(&[&[2], &ops[..]].concat()) }.request().unwrap();
-        let token = s.world.submit(node, conn, keys[0], true, ops, PATIENCE).unwrap();
-        s.answer((conn, token), 6_000).unwrap()
-    };
-    assert!(matches!(write(Link::Plain(1), ["b", "a"]), ClientResult::NotApplied(_)));
-    assert_eq!(write(Link::Dependent(1), ["c", "d"]), ClientResult::NotApplied(crema_shard::Refusal::AfterFailure));
-    assert!(matches!(write(Link::Dependent(2), ["c", "d"]), ClientResult::Reply(Reply::Array(_))));
-}
-
-#[test]
 fn a_prepare_that_only_its_leader_has_does_not_count() {
     finds(Mutant::AppendedAtLeaderAlone, |seed| {
         let block = |s: &mut Scenario, other| {

@@ -5,10 +5,9 @@ use super::*;
 use crate::sim::collections::request::{bytes_of, send, send_split};
 use crate::sim::scripts::run_job;
 use crema_core::mutant::Mutant;
-use crema_core::operation::cross_shard::{CrossShard, Link};
 use crema_shard::client::request::Pending;
 use crema_shard::group::Machine;
-use crema_shard::{Refusal, WaitSignal};
+use crema_shard::WaitSignal;
 
 pub(super) type Sent = (NodeId, (ConnId, Token), Pending);
 
@@ -217,23 +216,4 @@ fn a_shard_that_waits_for_its_home_is_busy_until_the_coordinator_returns() {
     let values = s.reply_to(participant, "mget a b");
     assert!(["*2 $1 1 $1 1", "*2 $-1 $-1"].contains(&&*values), "{values}");
     assert_eq!(s.reply_to(participant, "set a 2"), "+OK");
-}
-
-#[test]
-fn a_write_that_its_own_node_refuses_ends_only_the_rest_of_its_chain() {
-    let mut s = four_shards(3, 3);
-    let (conn, ops) = (s.world.connect(), Command::Incr.encode("b"));
-    let writes = [
-        (Link::Dependent(1), PATIENCE, ClientResult::Reply(Reply::Int(1))),
-        (Link::Plain(1), Duration::ZERO, ClientResult::NotApplied(Refusal::Busy(SHARD))),
-        (Link::Dependent(1), PATIENCE, ClientResult::NotApplied(Refusal::AfterFailure)),
-        (Link::Dependent(2), PATIENCE, ClientResult::Reply(Reply::Int(2))),
-    ];
-    let sent = writes.map(|(link, patience, expected)| {
-        let ops = CrossShard { link, ..CrossShard::of(&ops) }.request().unwrap();
-        (s.world.submit(s.leader(), conn, "b", true, ops, patience).unwrap(), expected)
-    });
-    for (token, expected) in sent {
-        assert_eq!(s.answer((conn, token), 1_000), Some(expected));
-    }
 }

@@ -8,6 +8,7 @@ mod copies;
 mod cross_shard;
 mod damage;
 mod disk;
+mod drops;
 mod expiry;
 mod flow;
 mod follower_leases;

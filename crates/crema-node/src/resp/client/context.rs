@@ -39,7 +39,7 @@ pub enum Joins {
 
 impl<'c> Context<'c> {
     pub(crate) fn routing(&self) -> Routing<'c> {
-        let pipeline = self.sequencer.pipeline(self.rule());
+        let pipeline = self.sequencer.pipeline();
         let (is_cluster_client, splits_commands) = (self.kind == ListenerKind::Cluster, self.front.split_commands);
         Routing { view: self.view, is_cluster_client, splits_commands, pipeline }
     }

@@ -1,9 +1,8 @@
 //! The requests of this node to one destination: what to send next, what to repeat, and when each has ended.
 
-use super::chains::{is_dependent, is_linked};
 use super::congestion::Congestion;
 use super::ids::{self, Ids};
-use super::write::{Ended, Kind, MOVED, Write, WriteState, result_of};
+use super::write::{Dropped, Ended, Kind, MOVED, Write, WriteState, result_of};
 use crate::client_memory::Grant;
 use crate::client_memory::has_spare_room;
 use crate::effect::{ClientResult, Destination, Refusal, Requester, ShardResult};
@@ -14,10 +13,11 @@ use crate::router::Target;
 use bytes::Bytes;
 use crema_core::limits::{IDLE_SESSION_BYTES, MAX_POSTPONED, PLAIN_REPLY_BYTES, SESSION_WINDOW};
 use crema_core::mutant::{Mutant, planted};
-use crema_core::operation::cross_shard::CrossShard;
+use crema_core::operation::cross_shard::{CrossShard, Link};
 use crema_core::operation::keys::Exists;
 use crema_core::{KeyRef, MonoTime, Op, OpError, OpsRef, Outcome, Reply, Seq, SessionId, SessionTag, encode_ops};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::num::NonZeroU64;
 use std::time::Duration;
 
 /// The splits of a shard that another one has absorbed. Its flow takes no further request.
@@ -108,8 +108,14 @@ impl Flow {
     // ---- sending -----------------------------------------------------------------------------------------------
 
     #[inline]
-    pub(super) fn push_write(&mut self, id: (Requester, Token), ops: Bytes, deadline: MonoTime) {
-        self.window.push_back(Write::new(id, ops, deadline, self.splits));
+    pub(super) fn push_write(
+        &mut self,
+        id: (Requester, Token),
+        rank: Option<NonZeroU64>,
+        ops: Bytes,
+        deadline: MonoTime,
+    ) {
+        self.window.push_back(Write::new(id, rank, ops, deadline, self.splits));
     }
 
     #[inline]
@@ -469,7 +475,7 @@ impl Flow {
             let (is_late, is_sent) =
                 (write.state == WriteState::Waiting && write.deadline <= now, position <= self.ever_sent);
             if is_late {
-                write.fail(if is_sent { ClientResult::Unknown } else { refusal.clone() }, &mut ended);
+                write.abandon(if is_sent { ClientResult::Unknown } else { refusal.clone() }, &mut ended);
             }
             is_sent || !is_late
         });
@@ -483,21 +489,17 @@ impl Flow {
         ended
     }
 
-    /// Call this before sent writes end at their deadline. The low mark will skip them, and their dependent writes must not
-    /// run then, not even a late copy. So those end now, too, with all writes between: the mark passes them in one step.
+    /// For a cross-shard session, before sent writes end at their deadline. The low mark will skip them, and no copy of a
+    /// dependent write may run then. So those end now, too, with all writes between: the mark passes them in one step.
     pub(super) fn expire_dependent_writes(&mut self, now: MonoTime) {
         let (sent, mut last) = (&mut self.window.make_contiguous()[..self.ever_sent], None);
         for at in 0..sent.len() {
             if Some(at) <= last {
                 sent[at].deadline = now;
             }
-            if sent[at].deadline <= now && is_linked(&sent[at].ops) {
-                // An abandoned write has lost its link.
-                let depends = |write: &Write| {
-                    write.requester() == sent[at].requester()
-                        && (write.state == WriteState::Abandoned || is_dependent(&write.ops))
-                };
-                last = last.max(sent.iter().rposition(depends));
+            let is_late = sent[at].state == WriteState::Waiting && sent[at].deadline <= now;
+            if let Some(dropped) = sent[at].as_dropped().filter(|_| is_late) {
+                last = last.max(sent.iter().rposition(|write| write.depends_on(dropped)));
             }
         }
     }
@@ -505,17 +507,24 @@ impl Flow {
     /// Ends all reads, and the writes that were never sent.
     pub(super) fn refuse_unsent(&mut self, refusal: Refusal) -> Vec<Ended> {
         let (refusal, mut writes) = (ClientResult::NotApplied(refusal), Vec::new());
-        self.window.drain(self.ever_sent..).for_each(|mut write| write.fail(refusal.clone(), &mut writes));
+        self.window.drain(self.ever_sent..).for_each(|mut write| write.abandon(refusal.clone(), &mut writes));
         let reads = std::mem::take(&mut self.sent_reads).into_values().chain(self.unsent_reads.drain(..));
         writes.into_iter().chain(reads.map(|read| read.fail(refusal.clone()))).collect()
     }
 
-    /// Ends the first write that was never sent and `depends` on a failed one.
-    pub(super) fn refuse_dependent(&mut self, depends: impl Fn(Requester, &[u8]) -> bool) -> Option<Ended> {
-        let position = self.window.range(self.ever_sent..).position(|write| depends(write.requester(), &write.ops))?;
-        let (refusal, mut ended) = (ClientResult::NotApplied(Refusal::AfterFailure), Vec::new());
-        self.window.remove(self.ever_sent + position)?.end(WriteState::Abandoned, refusal, &mut ended);
-        ended.pop()
+    /// Ends the writes that were never sent, and depend on that one.
+    pub(super) fn refuse_dependent(&mut self, dropped: Dropped) -> Vec<Ended> {
+        let (mut unsent, mut ended) = (self.window.split_off(self.ever_sent), Vec::new());
+        for write in unsent.iter_mut().filter(|write| write.depends_on(dropped)) {
+            write.abandon(ClientResult::NotApplied(Refusal::AfterFailure), &mut ended);
+        }
+        self.window.extend(unsent.into_iter().filter(|write| write.state == WriteState::Waiting));
+        ended
+    }
+
+    /// Call this before it sends a low mark that has passed the dropped write.
+    pub(super) fn replace_dependent(&mut self, dropped: Dropped) {
+        self.window.range_mut(..self.ever_sent).for_each(|write| write.replace_dependent(dropped));
     }
 
     /// Its shard was re-created without its sessions. `None` if it had none.
@@ -529,7 +538,7 @@ impl Flow {
     /// Sent writes have an unknown outcome. The others continue.
     fn lose_session(&mut self) -> Vec<Ended> {
         let mut lost = Vec::new();
-        self.window.drain(..self.ever_sent).for_each(|mut write| write.fail(ClientResult::Unknown, &mut lost));
+        self.window.drain(..self.ever_sent).for_each(|mut write| write.abandon(ClientResult::Unknown, &mut lost));
         // Numbers are never reused, not even in another session: a late answer must not match a new write. A session
         // may start with any number.
         (self.session, self.attempt, self.sent, self.ever_sent) = (Session::None, self.attempt + 1, 0, 0);
@@ -551,7 +560,7 @@ impl Flow {
         }
         self.window.extend(chunks);
         let mut moved = Vec::from_iter(self.unsent_reads.drain(..).map(|read| read.fail(MOVED)));
-        writes.into_iter().for_each(|mut write| write.end(WriteState::Abandoned, MOVED, &mut moved));
+        writes.into_iter().for_each(|mut write| write.abandon(MOVED, &mut moved));
         Some(moved)
     }
 
@@ -631,6 +640,11 @@ impl Flow {
     pub(super) fn skip_to(&mut self, low: u64) {
         self.numbered = low;
     }
+}
+
+/// Whether it is a cross-shard write of a chain.
+fn is_linked(ops: &[u8]) -> bool {
+    CrossShard::of_request(ops).is_some_and(|cross_shard| cross_shard.link != Link::None)
 }
 
 /// Changes nothing, but uses a number of the session.

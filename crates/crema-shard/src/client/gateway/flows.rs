@@ -2,7 +2,7 @@
 
 use super::flow::{ENDED, Event, Flow, Read, empty_write};
 use super::ids::{self, Ids};
-use super::write::Ended;
+use super::write::{Dropped, Ended};
 use crate::effect::{Destination, Refusal, Requester};
 use crate::input::Token;
 use crate::links::link::Room;
@@ -11,6 +11,7 @@ use crate::router::Target;
 use bytes::Bytes;
 use crema_core::{MonoTime, NodeId, ShardId};
 use std::collections::{BTreeMap, BTreeSet};
+use std::num::NonZeroU64;
 use std::time::Duration;
 
 #[derive(Default)]
@@ -28,6 +29,8 @@ pub(super) struct Flows {
     cancelled: Vec<(NodeId, ShardId, Vec<u64>)>,
     ids: Ids,
     retries: u64,
+    /// See [`crema_core::version::CHAIN_VERSION`].
+    may_replace: bool,
 }
 
 /// For each shard: its own requests, and those that it coordinates.
@@ -56,9 +59,16 @@ impl Flows {
     }
 
     #[inline]
-    pub(super) fn push_write(&mut self, to: Destination, id: (Requester, Token), ops: Bytes, deadline: MonoTime) {
+    pub(super) fn push_write(
+        &mut self,
+        to: Destination,
+        id: (Requester, Token),
+        rank: Option<NonZeroU64>,
+        ops: Bytes,
+        deadline: MonoTime,
+    ) {
         if let Some(flow) = self.all.get_mut(to) {
-            flow.push_write(id, ops, deadline);
+            flow.push_write(id, rank, ops, deadline);
         }
         self.pending.insert(to);
         self.active.insert(to);
@@ -150,13 +160,18 @@ impl Flows {
         self.all.get_mut(to).map_or_else(Vec::new, |flow| flow.refuse_unsent(refusal))
     }
 
-    /// Only cross-shard writes depend on others.
-    pub(super) fn refuse_dependent(
-        &mut self,
-        depends: impl Fn(Requester, &[u8]) -> bool,
-    ) -> Option<(Destination, Ended)> {
-        let mut coordinators = self.active.range(Destination::Coordinator(ShardId(0))..);
-        coordinators.find_map(|to| Some((*to, self.all.get_mut(*to)?.refuse_dependent(&depends)?)))
+    pub(super) fn allow_replacing(&mut self) {
+        self.may_replace = true;
+    }
+
+    /// No write that depends on that one will run. Returns those that were never sent.
+    pub(super) fn drop_dependent(&mut self, to: Destination, dropped: Dropped) -> Vec<Ended> {
+        let Some(flow) = self.all.get_mut(to) else { return Vec::new() };
+        // A coordinator refuses them itself, unless they have ended with the dropped one.
+        if self.may_replace && to.shard().is_some() {
+            flow.replace_dependent(dropped);
+        }
+        flow.refuse_dependent(dropped)
     }
 
     pub(super) fn recreated(&mut self, to: Destination) -> Vec<Ended> {

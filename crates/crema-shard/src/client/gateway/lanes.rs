@@ -3,7 +3,6 @@
 
 mod long;
 
-use super::chains::Chains;
 use super::flow::{Read, STALL};
 use super::flows::Flows;
 use super::long_reads::LongRead;
@@ -17,7 +16,8 @@ use crate::links::link::SMALL_BYTES;
 use bytes::Bytes;
 use crema_core::mutant::{Mutant, planted};
 use crema_core::{IdMap, MonoTime, OpError, Reply};
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::num::NonZeroU64;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -36,7 +36,10 @@ pub(super) struct Lanes {
     long: BTreeSet<LaneId>,
     accounts: IdMap<ConnId, Arc<Account>>,
     uploads: Uploads,
-    chains: Chains,
+    /// The lowest rank of the dropped writes of each lane, until [`Lanes::break_chains`].
+    broken: BTreeMap<LaneId, NonZeroU64>,
+    /// See [`super::Gateway::next_dropped`].
+    dropped: VecDeque<(Requester, Token)>,
     /// Requests without a result, here or in a flow.
     in_flight: usize,
 }
@@ -111,10 +114,10 @@ impl InFlow {
     /// Gives the flow a request. A read after writes of its lane is sent like a write.
     #[inline]
     fn admit(&mut self, flows: &mut Flows, request: ShardRequest, grant: Option<Grant>) {
-        let ShardRequest { requester, token, to, write, ops, room, deadline, .. } = request;
+        let ShardRequest { requester, token, to, write, ops, room, deadline, rank, .. } = request;
         if write || self.writes > 0 {
             self.writes += 1;
-            flows.push_write(to, (requester, token), ops, deadline);
+            flows.push_write(to, (requester, token), rank, ops, deadline);
         } else {
             (self.reads, self.large_reads) = (self.reads + 1, self.large_reads + usize::from(is_large(room)));
             let room = grant.as_ref().map_or(room, |grant| grant.bytes() as u32);
@@ -175,7 +178,7 @@ impl Lanes {
     /// Sends a write that has no lane, and whose result is not needed.
     pub(super) fn send_cleanup(&mut self, flows: &mut Flows, to: Destination, ops: Bytes, now: MonoTime) {
         self.in_flight += 1;
-        flows.push_write(to, (Requester::Cleanup, Token(0)), ops, now.after(4 * STALL));
+        flows.push_write(to, (Requester::Cleanup, Token(0)), None, ops, now.after(4 * STALL));
     }
 
     /// Call this before the flows send.
@@ -183,11 +186,6 @@ impl Lanes {
     pub(super) fn poll(&mut self, flows: &mut Flows, done: &mut Vec<ShardResult>) {
         if !self.waiting_for_memory.is_empty() {
             std::mem::take(&mut self.waiting_for_memory).into_iter().for_each(|id| self.reserve_reply(flows, id, done));
-        }
-        while !self.chains.is_empty()
-            && let Some((to, refused)) = flows.refuse_dependent(|requester, ops| self.chains.refuses(requester, ops))
-        {
-            self.complete(flows, to, refused, done);
         }
     }
 
@@ -208,15 +206,14 @@ impl Lanes {
             Requester::Chunks => self.chunk_ended(to.receiver(), &result),
             _ => self.uploads.end_requests(|id| id == result.id()),
         }
-        // A closed connection gets no result. Its write may have broken a chain since.
-        let Some(lane) = self.all.get_mut(&(requester, to)) else { return self.chains.forget(requester) };
+        if let Kind::Write { rank: Some(rank) } = kind {
+            self.note_result(to, rank, &result);
+        }
+        // A closed connection gets no result.
+        let Some(lane) = self.all.get_mut(&(requester, to)) else { return };
         match kind {
             Kind::Read { room } => lane.open.end_read(room),
-            Kind::Write => lane.open.writes -= 1,
-            Kind::Unanswered(ops) => {
-                lane.open.writes -= 1;
-                self.chains.take_result(requester, &ops, &result.result);
-            }
+            Kind::Write { .. } => lane.open.writes -= 1,
         }
         done.push(result);
         self.release_held(flows, (requester, to));
@@ -247,11 +244,46 @@ impl Lanes {
             lane.waited = Duration::ZERO;
         }
         self.in_flight -= 1;
-        if result.is_failure() {
-            self.chains.take_result(first.requester, &first.ops, &result);
+        let result = ShardResult { grant, ..ShardResult::new(first.id(), result) };
+        if let Some(rank) = first.rank {
+            self.note_result(id.1, rank, &result);
         }
-        done.push(ShardResult { grant, ..ShardResult::new(first.id(), result) });
+        done.push(result);
         self.release_held(flows, id);
+    }
+
+    #[inline]
+    fn note_result(&mut self, to: Destination, rank: NonZeroU64, result: &ShardResult) {
+        if result.result.breaks_chain() && !planted(Mutant::WriteAfterDrop) {
+            self.broken.entry((result.requester, to)).and_modify(|first| *first = rank.min(*first)).or_insert(rank);
+            self.dropped.push_back(result.id());
+        }
+    }
+
+    /// Refuses the writes behind those that were dropped. Call this after results, before the flows send.
+    #[inline]
+    pub(super) fn break_chains(&mut self, flows: &mut Flows, done: &mut Vec<ShardResult>) {
+        while let Some((id @ (requester, to), rank)) = self.broken.pop_first() {
+            let depends = |request: &ShardRequest| request.rank > Some(rank);
+            if self.all.get(&id).is_some_and(|lane| lane.held.front().is_some_and(depends)) {
+                self.drop_long(flows, id);
+            }
+            let mut refused = VecDeque::new();
+            if let Some(lane) = self.all.get_mut(&id) {
+                (refused, lane.held) = std::mem::take(&mut lane.held).into_iter().partition(depends);
+            }
+            let unsent = flows.drop_dependent(to, (requester, rank));
+            self.complete_all(flows, to, unsent, done);
+            self.in_flight -= refused.len();
+            let refusal = ClientResult::NotApplied(Refusal::AfterFailure);
+            done.extend(refused.iter().map(|request| ShardResult::new(request.id(), refusal.clone())));
+            self.release_held(flows, id);
+        }
+    }
+
+    #[inline]
+    pub(super) fn next_dropped(&mut self) -> Option<(Requester, Token)> {
+        self.dropped.pop_front()
     }
 
     /// The slots of a shard have changed. Its held requests end, and so do those that its flow has given up.
@@ -283,7 +315,6 @@ impl Lanes {
             self.drop_long(flows, id);
         }
         self.uploads.end_requests(|(requester, _)| requester == gone);
-        self.chains.forget(gone);
         // The order of messages must not depend on a hash table.
         for id @ (_, to) in BTreeSet::from_iter(self.all.keys().copied().filter(|(requester, _)| *requester == gone)) {
             self.in_flight -= self.all.remove(&id).map_or(0, |lane| lane.held.len()) + flows.forget(to, gone);
@@ -322,7 +353,17 @@ impl Lanes {
             lane.open.end_read(room);
             // Its reservation ends here, and with it the room.
             let (room, level) = (if grant.is_some() { 0 } else { room }, ReadLevel::Linearizable);
-            lane.held.push_front(ShardRequest { requester, token, to, write: false, level, ops, room, deadline });
+            lane.held.push_front(ShardRequest {
+                requester,
+                token,
+                to,
+                write: false,
+                level,
+                ops,
+                room,
+                deadline,
+                rank: None,
+            });
         }
         Some((id, lane))
     }

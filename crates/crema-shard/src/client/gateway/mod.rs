@@ -10,13 +10,15 @@
 //! all attempts, and apply executes each number once and in order. So a rewind may repeat everything unfinished.
 //! Runs that wait side by side leave as one batch.
 //!
+//! **Drops.** When a write fails without being executed, the later writes of its lane are refused. In a session, refusals
+//! take the place of those that were sent.
+//!
 //! **Memory.** A read limits the bytes of its answer (`room`). For a larger reply the leader returns only the size.
 //! Then the read, and everything after it in its lane, waits until the client's account has room. A flow sends
 //! only what the link to the leader has room for.
 //!
 //! See `docs/design/sessions.md` for order, deadlines and lost sessions.
 
-mod chains;
 mod congestion;
 mod flow;
 mod flows;
@@ -27,14 +29,13 @@ mod long_reads;
 mod uploads;
 mod write;
 
-pub(crate) use chains::Chains;
 pub(crate) use flow::{ENDED, empty_write};
 pub(crate) use ids::{is_same_request, is_short_read};
 pub(crate) use write::result_of;
 
 use crate::client_memory::Account;
 use crate::effect::{ClientResult, Destination, Refusal, Requester, ShardRequest, ShardResult};
-use crate::input::ConnId;
+use crate::input::{ConnId, Token};
 use crate::links::link::Room;
 use crate::message::{Answer, Request};
 use crate::router::Target;
@@ -82,6 +83,7 @@ impl Gateway {
         self.lanes.poll_long(&mut self.flows, now, send, done);
         self.flows.send_cancellations(send);
         self.lanes.poll(&mut self.flows, done);
+        self.lanes.break_chains(&mut self.flows, done);
         self.flows.send(now, rooms, send);
     }
 
@@ -107,6 +109,7 @@ impl Gateway {
             Event::Larger(reads, bytes) => lanes.wait_for_memory(to, reads, bytes),
             Event::Long(reads) => lanes.begin_long_read(flows, to, reads),
         }
+        lanes.break_chains(flows, done);
         hint
     }
 
@@ -117,6 +120,13 @@ impl Gateway {
             let refused = self.flows.refuse_unsent(to, refusal);
             self.lanes.complete_all(&mut self.flows, to, refused, done);
         }
+        self.lanes.break_chains(&mut self.flows, done);
+    }
+
+    /// A write that it has dropped. The caller must not submit those that depend on it.
+    #[inline]
+    pub(crate) fn next_dropped(&mut self) -> Option<(Requester, Token)> {
+        self.lanes.next_dropped()
     }
 
     // ---- connections -------------------------------------------------------------------------------------------
@@ -153,6 +163,11 @@ impl Gateway {
         self.lanes.allow_uploads(owner);
     }
 
+    /// From now on, refusals can take the place of sent writes.
+    pub(crate) fn allow_replacing(&mut self) {
+        self.flows.allow_replacing();
+    }
+
     /// Call this with each tick. New uploads wait for the memory of those `in_replicas`.
     pub(crate) fn tick_uploads(&mut self, known: &KnownUploads) {
         self.lanes.tick_uploads(known);
@@ -174,6 +189,7 @@ impl Gateway {
             let lost = self.flows.recreated(to);
             self.lanes.complete_all(&mut self.flows, to, lost, done);
         }
+        self.lanes.break_chains(&mut self.flows, done);
     }
 
     /// After a split or merge, the requests for the shard must be routed again. Only the writes that were sent stay: the
@@ -217,6 +233,7 @@ impl Gateway {
             }
             flows.repeat_stalled(to, &busy, now);
         }
+        lanes.break_chains(flows, done);
     }
 
     /// Gives one more `tick` to the requests that wait for long work: for that of these shards, or for a long read or an

@@ -10,6 +10,7 @@ use crema_core::operation::cross_shard::{CrossShard, Link};
 use crema_core::{OpError, Outcome, Reply};
 
 mod batches;
+mod drops;
 mod memory;
 mod uploads;
 
@@ -40,13 +41,20 @@ impl Rig {
     fn submit(&mut self, conn: u64, token: u64, write: bool) {
         self.g.submit(self.request(S.into(), conn, token, write, token.to_string().into()), &mut self.done);
     }
-    fn submit_cross_shard(&mut self, conn: u64, token: u64, link: Link) {
-        self.g.submit(self.request(Destination::Coordinator(S), conn, token, true, cross_shard(link)), &mut self.done);
+    /// It depends on the earlier writes of its connection.
+    fn submit_in_chain(&mut self, to: Destination, conn: u64, token: u64, ops: Bytes) {
+        let rank = std::num::NonZeroU64::new(token);
+        self.g.submit(ShardRequest { rank, ..self.request(to, conn, token, true, ops) }, &mut self.done);
+    }
+    fn submit_cross_shard(&mut self, conn: u64, token: u64) {
+        let ops =
+            CrossShard { link: Link::Dependent(conn), ..CrossShard::of(&empty_write(S.into())) }.request().unwrap();
+        self.submit_in_chain(Destination::Coordinator(S), conn, token, ops);
     }
     fn request(&self, to: Destination, conn: u64, token: u64, write: bool, ops: Bytes) -> ShardRequest {
         let deadline = self.now.after(Duration::from_secs(5));
         let (requester, token, level) = (Requester::Client(ConnId(conn)), Token(token), ReadLevel::Linearizable);
-        ShardRequest { requester, token, to, write, level, ops, room: 1024, deadline }
+        ShardRequest { requester, token, to, write, level, ops, room: 1024, deadline, rank: None }
     }
     fn sent(&mut self) -> Vec<(NodeId, Request)> {
         let mut out = Vec::new();
@@ -74,9 +82,6 @@ impl Rig {
     }
 }
 
-fn cross_shard(link: Link) -> Bytes {
-    CrossShard { link, ..CrossShard::of(&empty_write(S.into())) }.request().unwrap()
-}
 fn int(i: i64) -> Answer {
     Answer::Outcome(Outcome::Reply(Reply::Int(i)))
 }
@@ -456,32 +461,26 @@ fn requests_wait_while_the_link_has_no_room() {
 #[test]
 fn no_write_runs_after_the_session_has_skipped_one_that_it_depends_on() {
     let mut r = Rig::new();
-    r.submit_cross_shard(9, 1, Link::Plain(90));
+    r.submit_cross_shard(9, 1);
     r.open();
     r.later(1_000);
-    let later = [
-        (8, Link::Plain(80)),
-        (9, Link::Dependent(90)),
-        (8, Link::Dependent(80)),
-        (9, Link::Plain(90)),
-        (7, Link::Dependent(70)),
-    ];
-    later.into_iter().zip(2..).for_each(|((conn, link), token)| r.submit_cross_shard(conn, token, link));
+    [8, 9, 8, 6, 7].into_iter().zip(2..).for_each(|(conn, token)| r.submit_cross_shard(conn, token));
     assert_eq!(r.sent().len(), 6);
-    r.submit_cross_shard(9, 7, Link::Dependent(90));
+    r.submit_cross_shard(9, 7);
     r.later(4_000);
-    assert_eq!(r.finished(), [1, 2, 3, 4].map(|token| (token, ClientResult::Unknown)));
+    let finished = r.finished();
+    assert_eq!(finished[..4], [1, 2, 3, 4].map(|token| (token, ClientResult::Unknown)));
+    assert_eq!(finished[4..], [(7, ClientResult::NotApplied(Refusal::AfterFailure))]);
     assert_eq!(tags(&r.sent()), [(1, 5, 4), (1, 6, 4)]);
-    assert_eq!(r.finished(), [(7, ClientResult::NotApplied(Refusal::AfterFailure))]);
 }
 
 #[test]
 fn a_new_session_does_not_continue_the_chain_of_an_unknown_write() {
     let mut r = Rig::new();
-    r.submit_cross_shard(9, 1, Link::Plain(90));
+    r.submit_cross_shard(9, 1);
     r.open();
     let sent = r.sent();
-    r.submit_cross_shard(9, 2, Link::Dependent(90));
+    r.submit_cross_shard(9, 2);
     r.answer(sent[0].1.id, Answer::Outcome(Outcome::NoSession));
     assert!(r.sent().is_empty());
     assert_eq!(r.finished(), [(1, ClientResult::Unknown), (2, ClientResult::NotApplied(Refusal::AfterFailure))]);
@@ -490,8 +489,8 @@ fn a_new_session_does_not_continue_the_chain_of_an_unknown_write() {
 #[test]
 fn the_sent_writes_of_a_chain_outlast_their_connection() {
     let mut r = Rig::new();
-    r.submit_cross_shard(9, 1, Link::Plain(90));
-    r.submit_cross_shard(9, 2, Link::Dependent(90));
+    r.submit_cross_shard(9, 1);
+    r.submit_cross_shard(9, 2);
     r.open();
     let bodies = |r: &mut Rig| Vec::from_iter(r.sent().into_iter().map(|(_, request)| request.body));
     let first = bodies(&mut r);
@@ -505,8 +504,8 @@ fn a_chain_continues_after_a_large_write_that_got_no_memory() {
     let (mut r, large) = (Rig::new(), vec![0; 4 << 20]);
     r.g.allow_large(crema_core::Incarnation(1));
     let ops = CrossShard { link: Link::Plain(90), ..CrossShard::of(&large) }.request().unwrap();
-    r.g.submit(r.request(Destination::Coordinator(S), 9, 1, true, ops), &mut r.done);
-    r.submit_cross_shard(9, 2, Link::Dependent(90));
+    r.submit_in_chain(Destination::Coordinator(S), 9, 1, ops);
+    r.submit_cross_shard(9, 2);
     r.open();
     let (chunks, full) = (r.sent(), Reply::Error(OpError::OutOfMemory));
     r.answer(chunks[0].1.id, Answer::Outcome(Outcome::Reply(full.clone())));

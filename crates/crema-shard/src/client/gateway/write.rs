@@ -11,8 +11,12 @@ use bytes::Bytes;
 use crema_core::error::Unavailable;
 use crema_core::limits::PLAIN_OPS;
 use crema_core::mutant::{Mutant, planted};
-use crema_core::{MonoTime, OpError, Reply, Run};
+use crema_core::operation::cross_shard::CrossShard;
+use crema_core::operation::script::Refuse;
+use crema_core::{MonoTime, OpError, OpsRef, Reply, Run, encode_ops};
 use std::collections::VecDeque;
+use std::iter::repeat_n;
+use std::num::NonZeroU64;
 use std::time::Duration;
 
 /// The result of a request that must be routed again.
@@ -42,9 +46,24 @@ pub(super) struct Write {
 #[derive(Clone, Copy, Debug)]
 struct Member {
     id: (Requester, Token),
+    /// See [`crate::effect::ShardRequest::rank`].
+    rank: Option<NonZeroU64>,
     /// Those without a reply.
     commands: u32,
 }
+
+impl Member {
+    fn depends_on(&self, (requester, rank): Dropped) -> bool {
+        self.id.0 == requester && self.rank > Some(rank)
+    }
+
+    fn end(self, result: ClientResult) -> Ended {
+        Ended(ShardResult::new(self.id, result), Kind::Write { rank: self.rank })
+    }
+}
+
+/// The requester and the rank of a write on which later ones can depend.
+pub(super) type Dropped = (Requester, NonZeroU64);
 
 /// A write stays in the window until all before it are finished.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -61,20 +80,22 @@ pub(super) enum WriteState {
 pub(super) struct Ended(pub(super) ShardResult, pub(super) Kind);
 
 pub(super) enum Kind {
-    Read {
-        room: u32,
-    },
-    Write,
-    /// A write that fails without an answer of its shard, and its operations.
-    Unanswered(Bytes),
+    Read { room: u32 },
+    Write { rank: Option<NonZeroU64> },
 }
 
 impl Write {
     #[inline]
-    pub(super) fn new(id: (Requester, Token), ops: Bytes, deadline: MonoTime, splits: u32) -> Write {
+    pub(super) fn new(
+        id: (Requester, Token),
+        rank: Option<NonZeroU64>,
+        ops: Bytes,
+        deadline: MonoTime,
+        splits: u32,
+    ) -> Write {
         let count = Run::of_request(&ops).map(|run| run.count);
         let (numbers, (later, replies), state) = (count.unwrap_or(1), Default::default(), WriteState::Waiting);
-        let first = Member { id, commands: numbers };
+        let first = Member { id, rank, commands: numbers };
         Write { first, later, replies, ops, is_run: count.is_some(), seq: 0, numbers, deadline, state, splits }
     }
 
@@ -118,7 +139,7 @@ impl Write {
         let executed = reply.commands();
         if matches!(reply, Reply::Error(OpError::WrongSlot { .. })) {
             // The shard has not used the numbers of a write that has missed a split.
-            self.end(WriteState::Abandoned, MOVED, ended);
+            self.abandon(MOVED, ended);
             return false;
         }
         let is_awaited = self.state == WriteState::Waiting;
@@ -165,7 +186,7 @@ impl Write {
 
     #[inline]
     fn end_first(&mut self, reply: Reply, ended: &mut Vec<Ended>) {
-        ended.push(Ended(ShardResult::new(self.first.id, result_of(reply)), Kind::Write));
+        ended.push(self.first.end(result_of(reply)));
         self.first = self.later.pop_front().unwrap_or(Member { commands: 0, ..self.first });
     }
 
@@ -175,18 +196,13 @@ impl Write {
         self.end(state, ClientResult::Unknown, ended);
     }
 
-    /// Gives this result to all commands without one. It comes from the shard, or from the table.
-    pub(super) fn end(&mut self, state: WriteState, result: ClientResult, ended: &mut Vec<Ended>) {
-        self.end_all(state, result, |_| Kind::Write, ended);
+    /// Gives this result to all commands without one. It is not sent again.
+    pub(super) fn abandon(&mut self, result: ClientResult, ended: &mut Vec<Ended>) {
+        self.end(WriteState::Abandoned, result, ended);
     }
 
-    /// The same for a failure of which the shard does not know.
-    pub(super) fn fail(&mut self, result: ClientResult, ended: &mut Vec<Ended>) {
-        self.end_all(WriteState::Abandoned, result, Kind::Unanswered, ended);
-    }
-
-    fn end_all(&mut self, state: WriteState, result: ClientResult, kind: fn(Bytes) -> Kind, ended: &mut Vec<Ended>) {
-        let ops = std::mem::take(&mut self.ops);
+    fn end(&mut self, state: WriteState, result: ClientResult, ended: &mut Vec<Ended>) {
+        self.ops = Bytes::new();
         if std::mem::replace(&mut self.state, state) != WriteState::Waiting {
             return;
         }
@@ -197,9 +213,41 @@ impl Write {
                 ClientResult::Mixed([executed, vec![result.clone(); self.first.commands as usize]].concat().into())
             }
         };
-        let later = self.later.drain(..).map(|member| (member.id, result.clone()));
-        let all = [(self.first.id, first)].into_iter().chain(later);
-        ended.extend(all.map(|(id, result)| Ended(ShardResult::new(id, result), kind(ops.clone()))));
+        ended.push(self.first.end(first));
+        ended.extend(self.later.drain(..).map(|member| member.end(result.clone())));
+    }
+
+    /// What later writes depend on, unless it is a batch.
+    pub(super) fn as_dropped(&self) -> Option<Dropped> {
+        Some((self.requester(), self.first.rank?))
+    }
+
+    /// Whether any of its requests must not run after that write.
+    pub(super) fn depends_on(&self, dropped: Dropped) -> bool {
+        [&self.first].into_iter().chain(&self.later).any(|member| member.depends_on(dropped))
+    }
+
+    /// Refusals take the place of the writes that depend on that one. They use the same numbers, so the session still
+    /// has the true reply if an earlier copy was executed.
+    pub(super) fn replace_dependent(&mut self, dropped: Dropped) {
+        if self.state != WriteState::Waiting || !self.depends_on(dropped) {
+            return;
+        }
+        let error = OpError::AfterFailure;
+        self.ops = match Run::of_request(&self.ops) {
+            Some(run) => {
+                let members = [&self.first].into_iter().chain(&self.later);
+                let each = members.flat_map(|member| repeat_n(member.depends_on(dropped), member.commands as usize));
+                let depends = Vec::from_iter(each);
+                run.refusing(error, |op, position| op.is_write() && depends[position as usize])
+            }
+            None => {
+                // With a slot of another shard, the write comes back as moved. Then the host refuses it.
+                let first =
+                    OpsRef::trusted(CrossShard::inner(&self.ops)).ok().and_then(|ops| ops.iter().next()?.slot());
+                encode_ops(&[Refuse { slot: first.unwrap_or_default(), error }.into()]).expect("one small operation")
+            }
+        };
     }
 }
 

@@ -11,12 +11,13 @@
 //! Parts that were planned before the move go to one shard at a time, and become cross-shard requests if they are atomic.
 //! A run that is held falls apart into its commands, because they may belong to different shards now.
 
+use super::chains::{Chains, Member};
 use super::split::{self, Piece};
 use super::validated_read::{Next, ValidatedRead};
 use super::whole::{Kind, Whole};
 use crate::client_memory::Account;
 use crate::client_memory::has_spare_room;
-use crate::effect::{ClientResult, Completion, Destination, Refusal, ShardRequest};
+use crate::effect::{ClientResult, Completion, Destination, Refusal, Requester, ShardRequest};
 use crate::input::{ClientRequest, ConnId, Target, Token};
 use crate::message::{NodeRequest, has_script_message};
 use crate::slot_map::SlotMap;
@@ -24,8 +25,9 @@ use bytes::Bytes;
 use crema_core::mutant::{Mutant, planted};
 use crema_core::operation::blocking::Block;
 use crema_core::operation::cross_shard::CrossShard;
-use crema_core::{Epoch, IdMap, MonoTime, Op, OpsRef, Reply, Run, Slot, SlotRange, encode_ops};
+use crema_core::{Epoch, IdMap, MonoTime, Op, OpsRef, Reply, Run, ShardId, Slot, SlotRange, encode_ops};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::num::NonZeroU64;
 use std::sync::Arc;
 
 /// See the module documentation.
@@ -42,8 +44,9 @@ pub struct Dispatcher {
     done: Vec<Completion>,
     last_number: u64,
     allows_large: bool,
-    /// See [`Dispatcher::take_failed`].
-    failed: Vec<(ConnId, Bytes, ClientResult)>,
+    chains: Chains,
+    /// See [`Dispatcher::take_unknown`].
+    unknown: Vec<ConnId>,
 }
 
 /// A request, or a part of it, on its way.
@@ -62,6 +65,8 @@ struct Part {
     /// Orders the parts of a connection.
     number: u64,
     role: Role,
+    /// The shard that has it. `None` before that, and for a cross-shard request.
+    shard: Option<ShardId>,
 }
 
 #[derive(Debug)]
@@ -113,6 +118,8 @@ impl Dispatcher {
 
     fn note_change(&mut self, epoch: Epoch) {
         self.changed_in = epoch;
+        self.chains.forget_shards();
+        self.open.values_mut().for_each(|part| part.shard = None);
         self.open.keys().for_each(|(conn, _)| _ = self.held.entry(*conn).or_default());
         Vec::from_iter(self.held.keys().copied()).into_iter().for_each(|conn| self.end_drain(conn));
         self.held.values_mut().for_each(|held| held.is_due = true);
@@ -153,7 +160,10 @@ impl Dispatcher {
         }
         let number = self.last_number + 1;
         self.last_number += u64::from(Run::numbers_of(&request.ops));
-        let part = Part { request, number, role: Role::Request };
+        if let Some(follows) = request.follows.filter(|_| !self.chains.are_whole()) {
+            self.chains.note_arrival(request.conn, request.token, follows);
+        }
+        let part = Part { request, number, role: Role::Request, shard: None };
         match self.held.get_mut(&part.request.conn) {
             Some(Held { parts, drains_for: Some(_), .. }) if part.request.planned_in >= self.changed_in => {
                 parts.push(part)
@@ -172,7 +182,28 @@ impl Dispatcher {
 
     /// The next request for the gateway, or for the nodes.
     pub fn next_request(&mut self) -> Option<Routed> {
-        self.unsent.pop_front()
+        loop {
+            let routed = self.unsent.pop_front()?;
+            let id = match &routed {
+                Routed::ToShard(request) if !self.chains.are_whole() => {
+                    request.requester.client().zip(Some(request.token))
+                }
+                _ => None,
+            };
+            let is_refused =
+                |id: &_| self.open.get(id).and_then(Part::in_chain).is_some_and(|write| self.chains.refuse(write));
+            match id.filter(is_refused).and_then(|id| self.open.remove(&id)) {
+                Some(part) => self.finish_refused(part, Refusal::AfterFailure),
+                None => return Some(routed),
+            }
+        }
+    }
+
+    /// An open part has failed. Its result comes later, but no write that depends on it may leave meanwhile.
+    pub(crate) fn note_drop(&mut self, (requester, token): (Requester, Token)) {
+        if let Some(write) = requester.client().and_then(|conn| self.open.get(&(conn, token))?.in_chain()) {
+            self.chains.note_drop(write);
+        }
     }
 
     /// Removes the results of its parts from `completions`. They can cause further requests.
@@ -185,10 +216,11 @@ impl Dispatcher {
         let mut parts = Vec::new();
         let mut close = |done: &Completion| {
             let part = self.open.remove(&(done.conn, done.token))?;
-            let is_final =
-                !matches!(done.result, ClientResult::NotApplied(Refusal::WrongShard | Refusal::AfterFailure));
-            if done.result.is_failure() && is_final && CrossShard::uses_cross_shard_session(&part.request.ops) {
-                self.failed.push((done.conn, part.request.ops.clone(), done.result.clone()));
+            if done.result.breaks_chain() {
+                part.in_chain().into_iter().for_each(|write| self.chains.note_drop(write));
+                if done.result == ClientResult::Unknown && CrossShard::uses_cross_shard_session(&part.request.ops) {
+                    self.unknown.push(done.conn);
+                }
             }
             Some(part)
         };
@@ -214,9 +246,9 @@ impl Dispatcher {
         }
     }
 
-    /// The cross-shard requests that have failed. The connection's next coordinator would not know that.
-    pub(crate) fn take_failed(&mut self) -> Vec<(ConnId, Bytes, ClientResult)> {
-        std::mem::take(&mut self.failed)
+    /// The connections whose cross-shard requests have ended with an unknown outcome.
+    pub(crate) fn take_unknown(&mut self) -> Vec<ConnId> {
+        std::mem::take(&mut self.unknown)
     }
 
     /// The connection's next requests wait until its open ones have their results, but only for some ticks.
@@ -235,8 +267,8 @@ impl Dispatcher {
         move_all(&mut self.done, completions);
     }
 
-    /// Lets held parts try again, and refuses those whose deadline has passed. Returns what it has refused.
-    pub fn tick(&mut self, now: MonoTime) -> Vec<(ConnId, Bytes)> {
+    /// Lets held parts try again, and refuses those whose deadline has passed.
+    pub fn tick(&mut self, now: MonoTime) {
         if has_spare_room(self.open.len(), self.open.capacity()) {
             self.open.shrink_to(2 * self.open.len());
         }
@@ -254,9 +286,7 @@ impl Dispatcher {
             held.is_due = true;
             late.extend(held.parts.extract_if(.., |part| part.request.deadline <= now));
         }
-        let refused = late.iter().map(|part| (part.request.conn, part.request.ops.clone())).collect();
         late.into_iter().for_each(|part| self.refuse(part, Refusal::WrongShard));
-        refused
     }
 
     /// Forgets the requests of the connection.
@@ -264,6 +294,7 @@ impl Dispatcher {
         self.open.retain(|(of, _), _| *of != conn);
         self.wholes.retain(|(of, _), _| *of != conn);
         self.held.remove(&conn);
+        self.chains.forget(conn);
     }
 
     /// Lets a part wait for its route. `executed` are the replies of the first commands of a run.
@@ -422,9 +453,10 @@ impl Dispatcher {
 
     #[inline(always)]
     fn send(&mut self, part: Part, to: Destination) {
-        let token = self.token_for(&part);
-        self.unsent.push_back(Routed::ToShard(ShardRequest::of_client(&part.request, to, token)));
-        self.open.insert((part.request.conn, token), part);
+        let (token, rank) = (self.token_for(&part), part.in_chain().and_then(|write| NonZeroU64::new(write.rank)));
+        self.unsent
+            .push_back(Routed::ToShard(ShardRequest { rank, ..ShardRequest::of_client(&part.request, to, token) }));
+        self.open.insert((part.request.conn, token), Part { shard: to.shard(), ..part });
     }
 
     fn send_to_nodes(&mut self, part: Part) {
@@ -476,6 +508,13 @@ impl Dispatcher {
     }
 
     fn refuse(&mut self, part: Part, refusal: Refusal) {
+        if let Some(write) = part.in_chain() {
+            self.chains.note_drop(Member { shard: None, ..write });
+        }
+        self.finish_refused(part, refusal);
+    }
+
+    fn finish_refused(&mut self, part: Part, refusal: Refusal) {
         let refused = Completion::of(&part.request, ClientResult::NotApplied(refusal));
         self.finish_part(part, refused);
     }
@@ -605,6 +644,13 @@ impl Part {
         }
     }
 
+    /// `None` unless it is a write that depends on earlier ones.
+    #[inline]
+    fn in_chain(&self) -> Option<Member> {
+        let ClientRequest { conn, token, write, follows, .. } = self.request;
+        Some(Member { conn, token, rank: self.number, follows: follows.filter(|_| write)?, shard: self.shard })
+    }
+
     /// Of its request.
     fn id(&self) -> (ConnId, Token) {
         (self.request.conn, self.request.token)
@@ -612,6 +658,6 @@ impl Part {
 
     /// Another part of the same request.
     fn next(&self, target: Target, ops: Bytes, role: Role) -> Part {
-        Part { request: ClientRequest { target, ops, ..self.request }, number: self.number, role }
+        Part { request: ClientRequest { target, ops, ..self.request }, number: self.number, role, shard: None }
     }
 }

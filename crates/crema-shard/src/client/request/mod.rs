@@ -8,6 +8,7 @@
 //!
 //! A request names keys and no shard. Only [`Dispatcher`] decides which shards get it.
 
+mod chains;
 mod class;
 mod delayed;
 mod dispatch;

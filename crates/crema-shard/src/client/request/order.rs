@@ -8,10 +8,10 @@ use super::load::Load;
 use super::reply::{LARGE_VALUE, Pending, result_size};
 use super::widening::Widening;
 use crate::effect::{ClientResult, Destination, Refusal};
-use crate::input::ConnId;
+use crate::input::{ConnId, Follows, Token};
 use crema_core::mutant::{Mutant, planted};
 use crema_core::operation::cross_shard::Link;
-use crema_core::{Epoch, MonoTime};
+use crema_core::{Epoch, MonoTime, ShardId};
 
 /// Which requests wait for the earlier ones at other shards.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -39,6 +39,8 @@ pub(super) struct Order {
     writes: usize,
     /// Commands before this position had arrived when a write failed.
     refusals_end: u64,
+    /// Where writes have failed or were refused since then. `None` stands for all shards.
+    failed_at: Vec<Option<(ShardId, Epoch)>>,
     /// See [`Link`].
     chain: u64,
 }
@@ -48,19 +50,14 @@ pub(super) struct Order {
 pub struct Pipeline {
     /// Whether it should be a cross-shard request, although its keys are in one shard.
     pub(super) widens: bool,
-    rule: Rule,
-    chain: u64,
+    /// `None` for a request that is independent of others.
+    chain: Option<u64>,
 }
 
 impl Pipeline {
     /// For a cross-shard request.
     pub(super) fn link(self, load: Load) -> Link {
-        match self.rule {
-            _ if !load.write => Link::None,
-            Rule::Shard => Link::None,
-            rule if Traits::depends_on_failures(load, rule) => Link::Dependent(self.chain),
-            _ => Link::Plain(self.chain),
-        }
+        self.chain.filter(|_| load.write).map_or(Link::None, Link::Dependent)
     }
 }
 
@@ -111,7 +108,8 @@ impl Traits {
         }
     }
 
-    fn depends_on_failures(load: Load, rule: Rule) -> bool {
+    /// Whether a failure at any shard stops it. Each write depends on the earlier ones at its own shard.
+    fn depends_on_all_shards(load: Load, rule: Rule) -> bool {
         let Traits { is_plain, changes, .. } = Traits::of(load.as_narrow(), Epoch::default());
         changes && (rule == Rule::Strict || rule == Rule::Queues && !is_plain)
     }
@@ -198,19 +196,37 @@ impl Order {
 
     /// Whether the request that begins at `position` gets [`Refusal::AfterFailure`].
     #[inline]
-    pub(super) fn refuses(&self, rule: Rule, load: Load, position: u64) -> bool {
-        position < self.refusals_end && !planted(Mutant::PushAfterFailure) && Traits::depends_on_failures(load, rule)
+    pub(super) fn refuses(&self, rule: Rule, load: Load, epoch: Epoch, position: u64) -> bool {
+        let own = Order::shard_of(load, epoch);
+        // A shard can have other slots in another epoch.
+        let may_be_own = |failed: &Option<(ShardId, Epoch)>| failed.zip(own).is_none_or(|(a, b)| a == b || a.1 != b.1);
+        position < self.refusals_end
+            && !planted(Mutant::PushAfterFailure)
+            && (Traits::depends_on_all_shards(load, rule) || load.write && self.failed_at.iter().any(may_be_own))
+    }
+
+    /// For a request that leaves now. `oldest_open` may be its own token.
+    #[inline]
+    pub(super) fn follows(rule: Rule, load: Load, oldest_open: Token) -> Option<Follows> {
+        load.write.then(|| Follows { oldest_open, in_all_shards: Traits::depends_on_all_shards(load, rule) })
+    }
+
+    fn shard_of(load: Load, epoch: Epoch) -> Option<(ShardId, Epoch)> {
+        Some((load.to?.shard()?, epoch))
     }
 
     /// For the plan of the next request.
     #[inline]
-    pub(super) fn pipeline(&self, rule: Rule) -> Pipeline {
-        Pipeline { widens: self.widening.is_on(), rule, chain: self.chain }
+    pub(super) fn pipeline(&self) -> Pipeline {
+        Pipeline { widens: self.widening.is_on(), chain: Some(self.chain) }
     }
 
     /// Call this once for each request, before its wait.
     #[inline]
-    pub(super) fn arrive(&mut self, rule: Rule, load: Load, epoch: Epoch) {
+    pub(super) fn arrive(&mut self, &Arrival { load, rule, position, .. }: &Arrival, epoch: Epoch) {
+        if self.open == 0 && position >= self.refusals_end {
+            self.failed_at.clear();
+        }
         if load.class != Class::Unordered {
             let narrow = Traits::of(load.as_narrow(), epoch);
             let last = std::mem::replace(&mut self.last, narrow);
@@ -236,24 +252,34 @@ impl Order {
 
     /// Takes the result of an open request, before its `reply` gets it.
     #[inline]
-    pub(super) fn close(&mut self, load: Load, reply: &Pending, result: &ClientResult) {
+    pub(super) fn close(&mut self, load: Load, epoch: Epoch, reply: &Pending, result: &ClientResult) {
         if load.class == Class::Unordered {
             return;
         }
-        self.groups[Traits::of(load, Epoch::default()).group()].0 -= 1;
+        self.groups[Traits::of(load, epoch).group()].0 -= 1;
         (self.open, self.writes) = (self.open - 1, self.writes - usize::from(load.write));
         if load.widened_from.is_some() && (reply.is_failure(result) || result_size(result) >= LARGE_VALUE) {
             // Its own shard may be available. And the replies of cross-shard requests pass through a log.
             self.widening = Widening::default();
         }
-        if load.write && reply.is_failure(result) && *result != ClientResult::NotApplied(Refusal::AfterFailure) {
-            self.fail();
+        if load.write && reply.is_failure(result) {
+            match result {
+                ClientResult::NotApplied(Refusal::AfterFailure) => self.note_drop(Order::shard_of(load, epoch)),
+                _ => self.fail(Order::shard_of(load, epoch)),
+            }
         }
     }
 
-    /// A write has failed. Call [`Order::end_refusals_at`] before its reply leaves.
-    pub(super) fn fail(&mut self) {
+    /// A write has failed at this shard, or at any. Call [`Order::end_refusals_at`] before its reply leaves.
+    pub(super) fn fail(&mut self, at: Option<(ShardId, Epoch)>) {
         (self.refusals_end, self.chain) = (u64::MAX, self.chain.wrapping_add(1));
+        self.note_drop(at);
+    }
+
+    fn note_drop(&mut self, at: Option<(ShardId, Epoch)>) {
+        if !self.failed_at.contains(&at) {
+            self.failed_at.push(at);
+        }
     }
 
     /// The position from which no request is refused.

@@ -70,6 +70,7 @@ impl Request {
             deadline,
             planned_in: crate::ANY_EPOCH,
             is_ordered: false,
+            follows: None,
         }
     }
 

@@ -371,10 +371,7 @@ pub(super) fn refusal_text(refusal: Refusal) -> String {
              shard takes {PLAIN_OPS} keys and {} MiB of one command",
             PLAIN_REQUEST_BYTES >> 20
         ),
-        // No library repeats a command after this code.
-        Refusal::AfterFailure => {
-            format!("NOTEXECUTED an earlier write has failed; {NO_EFFECT}. Send it again after that write")
-        }
+        Refusal::AfterFailure => format::AFTER_FAILURE.into(),
         Refusal::ShuttingDown => format!("CLUSTERDOWN this node is shutting down; {NO_EFFECT}"),
     }
 }

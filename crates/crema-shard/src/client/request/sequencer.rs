@@ -86,8 +86,8 @@ impl Sequencer {
 
     /// For the plan of the next request.
     #[inline]
-    pub fn pipeline(&self, rule: Rule) -> Pipeline {
-        self.between_shards.pipeline(rule)
+    pub fn pipeline(&self) -> Pipeline {
+        self.between_shards.pipeline()
     }
 
     /// Whether the connection may answer a read of this shard itself, now.
@@ -188,13 +188,13 @@ impl Sequencer {
     #[inline]
     pub fn push(&mut self, request: ClientRequest, arrival: Arrival) {
         debug_assert!(!self.is_waiting() && self.run.load().is_none());
-        let (Arrival { load, rule, began, .. }, epoch) = (arrival, request.planned_in);
+        let (Arrival { load, began, .. }, epoch) = (arrival, request.planned_in);
         let (token, deadline, is_for_shards) =
             (request.token, request.deadline, !matches!(request.target, Target::Nodes));
         if is_for_shards {
             self.unanswered.sent(load.to, epoch);
         }
-        self.between_shards.arrive(rule, load, epoch);
+        self.between_shards.arrive(&arrival, epoch);
         self.requests.push_back(Open { token, load, epoch, began, deadline, is_for_shards, is_closed: false });
         self.open += 1;
         if self.must_wait(&arrival, epoch) {
@@ -220,13 +220,13 @@ impl Sequencer {
     /// A request that is refused need not wait.
     #[inline]
     fn must_wait(&self, &Arrival { load, rule, position, .. }: &Arrival, epoch: Epoch) -> bool {
-        self.between_shards.delays(rule, load, epoch) && !self.between_shards.refuses(rule, load, position)
+        self.between_shards.delays(rule, load, epoch) && !self.between_shards.refuses(rule, load, epoch, position)
     }
 
     #[inline]
     fn release(&mut self, request: ClientRequest, &Arrival { load, rule, position, may_delay, .. }: &Arrival) {
         self.between_shards.open(load, request.planned_in);
-        if self.between_shards.refuses(rule, load, position) {
+        if self.between_shards.refuses(rule, load, request.planned_in, position) {
             self.refused.push_back((request.token, Refusal::AfterFailure));
         } else if let Some(shard) =
             load.to.and_then(Destination::shard).filter(|_| may_delay && self.delayed.has_room())
@@ -234,7 +234,8 @@ impl Sequencer {
             self.delayed.push(shard, request);
         } else {
             self.delayed.send_before(load.to, request.planned_in, &mut self.outgoing);
-            self.outgoing.push(ClientRequest { is_ordered: rule == Rule::Strict, ..request });
+            let follows = self.requests.front().and_then(|oldest| Order::follows(rule, load, oldest.token));
+            self.outgoing.push(ClientRequest { is_ordered: rule == Rule::Strict, follows, ..request });
         }
     }
 
@@ -265,7 +266,7 @@ impl Sequencer {
             self.unanswered.answered(load.to);
         }
         self.open -= 1;
-        self.between_shards.close(load, reply, result);
+        self.between_shards.close(load, epoch, reply, result);
         while self.requests.front().is_some_and(|request| request.is_closed) {
             self.requests.pop_front();
         }
@@ -308,7 +309,7 @@ impl Sequencer {
 
     /// A write has failed before it became a request.
     pub fn fail(&mut self) {
-        self.between_shards.fail();
+        self.between_shards.fail(None);
     }
 
     /// After a write has failed, only the commands that have arrived are refused. Call this before replies are written.

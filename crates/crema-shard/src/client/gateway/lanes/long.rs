@@ -153,7 +153,7 @@ impl Lanes {
         match self.uploads.step(upload, request, shard, now) {
             Step::Chunk(token, ops) => {
                 self.in_flight += 1;
-                flows.push_write(shard.into(), (Requester::Chunks, token), ops, request.deadline);
+                flows.push_write(shard.into(), (Requester::Chunks, token), None, ops, request.deadline);
             }
             Step::Request(ops) => {
                 let request = ShardRequest { ops, ..lane.held.pop_front()? };

@@ -5,7 +5,7 @@ use crema_core::operation::string::IncrBy;
 use crema_core::{KeyRef, Op, Run};
 
 /// Each command adds its number.
-fn run(numbers: std::ops::Range<i64>) -> Bytes {
+pub(super) fn run(numbers: std::ops::Range<i64>) -> Bytes {
     let op = |by| Op::from(IncrBy { key: KeyRef::new(0, b"n").unwrap(), by });
     let runs = Vec::from_iter(numbers.map(|by| Run::of(&op(by), &mut Vec::new()).unwrap().request()));
     Run::join(runs.iter().map(|run| Run::of_request(run).unwrap()))
@@ -19,7 +19,7 @@ fn replies(numbers: std::ops::Range<i64>) -> Answer {
     Answer::Outcome(Outcome::Reply(block(numbers)))
 }
 
-fn ops_of(sent: &[(NodeId, Request)]) -> Vec<Bytes> {
+pub(super) fn ops_of(sent: &[(NodeId, Request)]) -> Vec<Bytes> {
     let ops =
         |request: &Request| if let RequestBody::Write { ops, .. } = &request.body { Some(ops.clone()) } else { None };
     sent.iter().filter_map(|(_, request)| ops(request)).collect()

@@ -36,16 +36,16 @@ fn a_large_reply_or_a_failure_ends_the_widening() {
         let mut order = Order::default();
         for text in ["hset a f v", "lpush b a"].repeat(8) {
             let load = rig.plan(text).request.load;
-            order.arrive(rule, load, rig.view.epoch);
+            order.arrive(&Arrival { load, rule, position: 0, began: MonoTime(0), may_delay: false }, rig.view.epoch);
             order.open(load, rig.view.epoch);
         }
         let args = OwnedArgs::new([&b"get"[..], b"a"]);
         let get = prepare(args.args(), Caller::default()).unwrap();
-        let routing = Routing { pipeline: order.pipeline(rule), ..Routing::new(&rig.view) };
+        let routing = Routing { pipeline: order.pipeline(), ..Routing::new(&rig.view) };
         let Planned { request, reply } = routing.plan(&get, get.parse().unwrap()).unwrap();
         assert_eq!(request.load.widened_from, Some(ShardId(2)));
         order.open(request.load, rig.view.epoch);
-        order.close(request.load, &reply, &result);
-        assert_eq!(order.pipeline(rule).widens, goes_on);
+        order.close(request.load, rig.view.epoch, &reply, &result);
+        assert_eq!(order.pipeline().widens, goes_on);
     }
 }

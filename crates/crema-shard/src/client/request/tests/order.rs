@@ -25,13 +25,13 @@ fn delays(order: &Order, next: &str) -> [bool; 3] {
 }
 
 fn refuses(order: &Order, next: &str, position: u64) -> [bool; 3] {
-    RULES.map(|rule| order.refuses(rule, load(next), position))
+    RULES.map(|rule| order.refuses(rule, load(next), EPOCH, position))
 }
 
 fn close(order: &mut Order, text: &str, result: &ClientResult) {
     let Planned { request, reply } = Rig::new(&THREE).plan(text);
     order.open(request.load, EPOCH);
-    order.close(request.load, &reply, result);
+    order.close(request.load, EPOCH, &reply, result);
 }
 
 #[test]
@@ -79,7 +79,7 @@ fn each_rule_lets_its_requests_wait() {
     ] {
         let mut order = with_open(earlier);
         assert_eq!(delays(&order, next), wanted, "{earlier:?}, {next}");
-        earlier.iter().for_each(|text| order.close(load(text), &Pending::ready(Bytes::new()), &OK));
+        earlier.iter().for_each(|text| order.close(load(text), EPOCH, &Pending::ready(Bytes::new()), &OK));
         assert_eq!(delays(&order, next), never, "{next} after the results of {earlier:?}");
     }
 }
@@ -114,17 +114,35 @@ fn a_failed_write_refuses_what_may_depend_on_it() {
     ] {
         let mut order = Order::default();
         close(&mut order, earlier, &result);
-        for next in ["lpush a x", "publish", "eval x 1 b", "flushall"] {
-            assert_eq!(refuses(&order, next, 1), [false, fails, fails], "{earlier}: {result:?}, {next}");
+        // Only MSET has failed at the shard of b, too.
+        let at_b = fails && earlier.starts_with("mset");
+        for (next, wanted) in [
+            ("set a 2", [fails; 3]),
+            ("lpush a x", [fails; 3]),
+            ("flushall", [fails; 3]),
+            ("publish", [false, fails, fails]),
+            ("eval x 1 b", [at_b, fails, fails]),
+            ("set b 1", [at_b, at_b, fails]),
+            ("get a", [false; 3]),
+        ] {
+            assert_eq!(refuses(&order, next, 1), wanted, "{earlier}: {result:?}, {next}");
         }
-        assert_eq!((refuses(&order, "set b 1", 1), refuses(&order, "get b", 1)), ([false, false, fails], [false; 3]));
     }
+}
+
+#[test]
+fn a_refused_write_stops_the_later_ones_at_its_own_shard() {
+    let mut order = Order::default();
+    close(&mut order, "set a 1", &NO_LEADER);
+    close(&mut order, "lpush b x", &ClientResult::NotApplied(Refusal::AfterFailure));
+    assert_eq!(refuses(&order, "set b 1", 1), [true; 3]);
 }
 
 #[test]
 fn only_a_further_failure_extends_the_refusals() {
     let mut order = Order::default();
-    let refused = |order: &Order| [9, 10].map(|position| order.refuses(Rule::Queues, load("lpush a x"), position));
+    let refused =
+        |order: &Order| [9, 10].map(|position| order.refuses(Rule::Queues, load("lpush a x"), EPOCH, position));
     close(&mut order, "set a 1", &NO_LEADER);
     order.end_refusals_at(10);
     close(&mut order, "lpush a x", &ClientResult::NotApplied(Refusal::AfterFailure));
