@@ -490,6 +490,10 @@ impl Link {
                 // `prepare_large` may have added to the batches.
                 return self.send_batches(to, now, out);
             };
+            // `prepare_large` has put the small messages before it into the batches, and one part can be all of it.
+            if self.lanes.get(i).is_some_and(|lane| !lane.batches.is_empty()) && self.in_flight() < WINDOW {
+                continue;
+            }
             self.next_lane = (i + 1) % 4;
             if i < self.lanes.len() {
                 self.send_part(i, to, now, out);

@@ -245,3 +245,24 @@ fn invalid_parts_are_rejected() {
         assert!(Incoming::default().take(DIRECT, &Bytes::copy_from_slice(&frame[..cut])).is_err(), "{cut} bytes");
     }
 }
+
+#[test]
+fn the_messages_of_a_lane_and_shard_keep_their_order_whatever_their_sizes() {
+    let sizes = [0, 100, SMALL_BYTES - 100, SMALL_BYTES, PART_BYTES - 100, PART_BYTES, 3 * PART_BYTES];
+    for seed in 0..20 {
+        let mut r = Rig::new();
+        for id in 1..=200u64 {
+            let random = xxhash_rust::xxh3::xxh3_64_with_seed(&id.to_le_bytes(), seed).to_le_bytes().map(usize::from);
+            r.push([append, request, answer][random[0] % 3](random[1] as u32 % 2, id, sizes[random[2] % sizes.len()]));
+            if random[3] % 20 == 0 {
+                r.run();
+            }
+        }
+        r.run();
+        assert_eq!(r.seen.len(), 200);
+        let mut last = BTreeMap::new();
+        for (order, shard, id) in r.seen {
+            assert!(last.insert((order as usize, shard), id) < Some(id), "seed {seed}: {order:?} {id} is late");
+        }
+    }
+}
