@@ -204,7 +204,7 @@ impl Messages {
     }
 
     pub(super) fn node_lost(&mut self, cx: &mut Context, node: NodeId) {
-        self.pubsub.questions.node_lost(node, &mut cx.out.completions);
+        self.pubsub.questions.node_lost(node, cx.links.is_live(node), &mut cx.out.completions);
         self.channels.node_lost(cx, node);
     }
 

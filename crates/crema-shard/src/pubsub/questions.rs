@@ -3,6 +3,8 @@
 //! ```text
 //!   ask --> waits for room --> sent --all have answered, are lost, or the deadline has come--> one reply
 //! ```
+//!
+//! A node that is down has no clients. If any other node does not answer, the reply is an error.
 
 use super::bulk;
 use crate::client_memory::Account;
@@ -21,6 +23,8 @@ const SMALL_REPLY_BYTES: usize = 4096;
 /// An answer counts as lost if it has been a node's next one for so long, and its link is not busy.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 const PARTIAL_PAUSE: &[u8] = b"-UNKNOWN outcome partial: a node has not confirmed the pause. Repeat the command\r\n";
+const PARTIAL_KILL: &[u8] = b"-UNKNOWN outcome partial: a node has not answered. Repeat the command\r\n";
+const PARTIAL_ANSWER: &[u8] = b"-TRYAGAIN a node has not answered, so the reply would be incomplete\r\n";
 
 /// The unanswered requests.
 #[derive(Debug, Default)]
@@ -72,6 +76,8 @@ struct Open {
     deadline: MonoTime,
     missing: BTreeSet<NodeId>,
     found: Found,
+    /// A live node has given no answer.
+    is_incomplete: bool,
 }
 
 /// What the nodes have answered so far.
@@ -112,6 +118,7 @@ impl Found {
     /// Ignores an answer that does not fit.
     fn add(&mut self, reply: Reply) {
         match (self, reply) {
+            (found, Reply::Packed(packed)) => found.add(packed.unpack()),
             (Found::Sum(sum), Reply::Int(n)) => *sum += n,
             (Found::Counts(counts), Reply::Array(found)) => {
                 for (count, reply) in counts.iter_mut().zip(found) {
@@ -134,9 +141,19 @@ impl Found {
         }
     }
 
-    fn reply(self, request: &[u8]) -> Reply {
+    fn reply(self, request: &[u8], is_incomplete: bool) -> Reply {
         let request = NodeRequest::decode(request);
         match (self, request) {
+            (Found::Names(_) | Found::Counts(_) | Found::Text(_), _) if is_incomplete => {
+                Reply::Encoded(Bytes::from_static(PARTIAL_ANSWER))
+            }
+            // The node may have the one script or client that was meant.
+            (Found::Sum(0), Ok(NodeRequest::KillScripts | NodeRequest::Call(Call::Unblock { .. })))
+            | (Found::Sum(_), Ok(NodeRequest::Call(Call::Kill { .. })))
+                if is_incomplete =>
+            {
+                Reply::Encoded(Bytes::from_static(PARTIAL_KILL))
+            }
             (Found::Names(names), Ok(NodeRequest::CountPatterns)) => Reply::Int(names.len() as i64),
             (Found::Names(names), _) => Reply::Array(names.into_iter().map(Reply::Bulk).collect()),
             (Found::Counts(counts), Ok(NodeRequest::Count { channels, .. })) => {
@@ -186,7 +203,7 @@ impl Questions {
             self.queues.entry(peer.node).or_default().push_back((id, request.clone()));
         }
         let missing = peers.iter().filter(|peer| peer.answers).map(|peer| peer.node).collect();
-        self.open.insert(id, Open { asker, request, deadline, missing, found });
+        self.open.insert(id, Open { asker, request, deadline, missing, found, is_incomplete: false });
         self.finish(id, false, done);
     }
 
@@ -228,22 +245,26 @@ impl Questions {
         if let Some(open) = self.open.get_mut(&id)
             && open.missing.remove(&from)
         {
-            if let Answer::Outcome(Outcome::Reply(reply)) = answer {
-                open.found.add(reply);
+            match answer {
+                Answer::Outcome(Outcome::Reply(reply)) => open.found.add(reply),
+                _ => open.is_incomplete = true,
             }
             self.finish(id, false, done);
         }
     }
 
-    /// A node does not answer, or frames to it were dropped.
-    pub(crate) fn node_lost(&mut self, node: NodeId, done: &mut Vec<Completion>) {
-        let waiting = self.open.iter_mut().filter_map(|(id, open)| open.missing.remove(&node).then_some(*id));
-        for id in waiting.collect::<Vec<_>>() {
-            self.finish(id, false, done);
+    /// A node is down. If it `is_live`, frames to or from it were lost.
+    pub(crate) fn node_lost(&mut self, node: NodeId, is_live: bool, done: &mut Vec<Completion>) {
+        let mut waiting = Vec::new();
+        for (id, open) in self.open.iter_mut().filter(|(_, open)| open.missing.contains(&node)) {
+            open.missing.remove(&node);
+            open.is_incomplete |= is_live;
+            waiting.push(*id);
         }
+        waiting.into_iter().for_each(|id| self.finish(id, false, done));
     }
 
-    /// Answers overdue requests with what is known. No request is repeated, so a lost answer never comes.
+    /// Ends overdue requests. No request is repeated, so a lost answer never comes.
     pub(crate) fn tick(&mut self, now: MonoTime, is_busy: impl Fn(NodeId) -> bool, done: &mut Vec<Completion>) {
         let before = std::mem::take(&mut self.due);
         for (id, open) in &self.open {
@@ -254,7 +275,7 @@ impl Questions {
         }
         let lost = self.due.iter().filter(|(_, (_, since))| now.since(*since) >= ANSWER_TIMEOUT);
         for node in Vec::from_iter(lost.map(|(node, _)| *node)) {
-            self.node_lost(node, done);
+            self.node_lost(node, true, done);
         }
         let overdue: Vec<u64> = self.open.iter().filter(|(_, open)| open.deadline <= now).map(|(id, _)| *id).collect();
         overdue.iter().for_each(|id| self.finish(*id, true, done));
@@ -271,8 +292,8 @@ impl Questions {
         if self.open.get(&id).is_none_or(|open| !now && !open.missing.is_empty()) {
             return;
         }
-        let Some(Open { asker, request, found, .. }) = self.open.remove(&id) else { return };
-        let (mut reply, mut grant) = (found.reply(&request), None);
+        let Some(Open { asker, request, found, missing, is_incomplete, .. }) = self.open.remove(&id) else { return };
+        let (mut reply, mut grant) = (found.reply(&request, is_incomplete || !missing.is_empty()), None);
         let Asker::Client(ClientRequest { conn, token, .. }, account) = asker else {
             return self.replies.push((asker, reply));
         };

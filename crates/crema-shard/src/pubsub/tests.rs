@@ -164,7 +164,7 @@ fn the_reply_is_the_sum_of_all_live_nodes() {
     let five = || Answer::Outcome(Outcome::Reply(Reply::Int(5)));
     n.pubsub.questions.answered(NodeId(2), id, five(), &mut n.done);
     n.pubsub.questions.answered(NodeId(2), id, five(), &mut n.done);
-    n.pubsub.questions.node_lost(NodeId(3), &mut n.done);
+    n.pubsub.questions.node_lost(NodeId(3), false, &mut n.done);
     assert_eq!(n.reply(), None, "node 4 has not answered");
     n.pubsub.questions.answered(NodeId(4), id, five(), &mut n.done);
     assert_eq!(n.reply(), Some(Reply::Int(11)));
@@ -373,7 +373,7 @@ fn a_pause_fails_if_a_live_node_does_not_confirm_it() {
         n.send(HERE, &NodeRequest::Call(Call::Pause { ms: 1_000, only_writes: true }));
         let (_, id) = n.sent()[0];
         n.pubsub.questions.answered(NodeId(2), id, Answer::Outcome(Outcome::Reply(Reply::Ok)), &mut n.done);
-        n.pubsub.questions.node_lost(NodeId(3), &mut n.done);
+        n.pubsub.questions.node_lost(NodeId(3), false, &mut n.done);
         assert_eq!(n.reply().unwrap() == Reply::Ok, is_ok);
     }
 }
