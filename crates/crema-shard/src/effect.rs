@@ -31,6 +31,8 @@ pub struct LoggedMessage {
     pub index: LogIndex,
     /// Among the messages of the entry.
     pub position: u32,
+    /// It only reports that an earlier leader may not have delivered messages of its channel.
+    pub is_lost: bool,
 }
 
 /// How a request ended.

@@ -260,7 +260,8 @@ pub const HUNTS: [Hunt; 79] = [
 ];
 
 /// Random faults seldom meet these. A scenario or a schedule finds each.
-pub const IN_SCENARIOS: [Mutant; 57] = [
+pub const IN_SCENARIOS: [Mutant; 58] = [
+    Mutant::SilentMessageLoss,
     Mutant::DropHaltsNothing,
     Mutant::ReadOvertakes,
     Mutant::StatesFromLeaders,

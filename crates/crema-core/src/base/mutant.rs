@@ -94,6 +94,8 @@ pub enum Mutant {
     WriteAfterDrop,
     /// A session executes the writes behind one that its leader has dropped.
     DropHaltsNothing,
+    /// A new leader does not report the messages that the last one has not delivered.
+    SilentMessageLoss,
     /// A read under a lease ignores the open writes of its connection.
     LeaseReadOvertakes,
     /// A delayed read does not wait for the earlier requests of its connection.
@@ -282,7 +284,7 @@ pub enum Mutant {
 
 impl Mutant {
     /// All faults.
-    pub const ALL: [Mutant; 136] = [
+    pub const ALL: [Mutant; 137] = [
         Mutant::AckBeforeApply,
         Mutant::ReusedReadContext,
         Mutant::PersistAfterSend,
@@ -327,6 +329,7 @@ impl Mutant {
         Mutant::PushAfterFailure,
         Mutant::WriteAfterDrop,
         Mutant::DropHaltsNothing,
+        Mutant::SilentMessageLoss,
         Mutant::LeaseReadOvertakes,
         Mutant::DelayedReadEarly,
         Mutant::DelayedReadOvertaken,

@@ -88,6 +88,8 @@ pub const SCRATCH_VERSION: u32 = 16;
 pub const THREAD_VERSION: u32 = 16;
 /// The first one in which a session lets no write run behind a dropped one, until its gateway has decided about it.
 pub const CHAIN_VERSION: u32 = 17;
+/// The first one in which a new leader reports the messages that the last one may not have delivered.
+pub const LOST_MESSAGE_VERSION: u32 = 17;
 /// The first one in which any shard coordinates cross-shard requests, and ranks replace the global lock.
 pub const RANK_VERSION: u32 = 16;
 /// The table can say which node restores a backup.

@@ -4,6 +4,7 @@
 
 pub mod changes;
 pub mod commits;
+pub(crate) mod last_message;
 pub(crate) mod notices;
 pub mod offers;
 pub(crate) mod part;
@@ -162,4 +163,5 @@ extras! {
     splits: splits::Splits,
     script_clock: script_clock::ScriptClock,
     offers: offers::Offers,
+    last_message: last_message::LastMessage,
 }

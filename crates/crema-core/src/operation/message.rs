@@ -6,13 +6,13 @@ use crate::extras::notices::Notice;
 use crate::limits::{MAX_KEY_BYTES, PLAIN_VALUE_BYTES};
 use serde::{Deserialize, Serialize};
 
-/// Changes no state. If its request takes effect, it appears in [`crate::Applied::messages`]. Replies with `Ok`,
+/// Changes no key. If its request takes effect, it appears in [`crate::Applied::messages`]. Replies with `Ok`,
 /// and in a run with [`Reply::Receivers`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Message<'a> {
     /// A slot of its request. In a cross-shard transaction, the coordinator logs it.
     pub slot: Slot,
-    /// The channel and the message. Only the leader's node reads them.
+    /// The channel and the message. `apply` does not read them.
     #[serde(borrow, serialize_with = "wire::bytes")]
     pub request: &'a [u8],
 }

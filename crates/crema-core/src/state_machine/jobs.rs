@@ -7,6 +7,7 @@ use crate::extras::commits::TxnId;
 use crate::extras::script_clock::ScriptClock;
 use crate::extras::session::SessionTag;
 use crate::extras::uploads::{Upload, Uploads};
+use crate::ids::LogIndex;
 use crate::log::codec::OpsRef;
 use crate::operation::cross_shard::CrossShard;
 use crate::operation::expiry::EntryTime;
@@ -69,6 +70,11 @@ impl StateMachine {
     /// The time of its last script that has asked for one.
     pub fn script_clock(&self) -> ScriptClock {
         self.extras.script_clock
+    }
+
+    /// The last entry with messages, or 0.
+    pub fn last_message(&self) -> LogIndex {
+        self.extras.last_message.0
     }
 
     /// The last applied entry.

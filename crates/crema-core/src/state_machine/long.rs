@@ -188,6 +188,9 @@ impl StateMachine {
     ) -> Result<Progress, CorruptEntry> {
         let Some(wait) = next.map_err(|error| CorruptEntry { index: current.index.0, reason: error.to_string() })?
         else {
+            if !self.extras.messages.is_empty() && self.version().at_least(crate::version::LOST_MESSAGE_VERSION) {
+                self.extras.last_message.0 = current.index;
+            }
             self.end_entry(current.index);
             let (cuts, messages) = (std::mem::take(&mut self.extras.cuts), std::mem::take(&mut self.extras.messages));
             return Ok(Progress::Applied(Applied { cuts, messages, ..current.result }));

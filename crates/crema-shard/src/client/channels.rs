@@ -7,6 +7,7 @@ use crate::links::link::Room;
 use crate::message::{Answer, Kind, NO_SHARD, NodeRequest, Offer, Ticket};
 use crate::pubsub::inbox::Inbox;
 use crate::pubsub::sender::{Publisher, Receiver, Sender};
+use crate::pubsub::silence::Silence;
 use crate::pubsub::{MAX_DELIVERIES_PER_POLL, PubSub};
 use bytes::Bytes;
 use crema_core::{NodeId, Now, Outcome, Reply};
@@ -17,6 +18,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 pub(super) struct Channels {
     pub(super) sender: Sender,
     inbox: Inbox,
+    silence: Silence,
     /// They wait until the sender has room.
     waiting: VecDeque<(Publisher, Bytes)>,
 }
@@ -30,7 +32,11 @@ impl Channels {
     fn offer(&mut self, cx: &Context, pubsub: &mut PubSub, publisher: Publisher, request: &[u8], now: Now) {
         let leader =
             if let Publisher::Leader(message) = publisher { Some((message.shard, message.term)) } else { None };
-        let is_lost = matches!(publisher, Publisher::Gone(deadline) if deadline <= now.mono);
+        let is_lost = match publisher {
+            Publisher::Client(..) => false,
+            Publisher::Gone(deadline) => deadline <= now.mono,
+            Publisher::Leader(message) => message.is_lost,
+        };
         let empty =
             Offer { is_alone: false, is_lost, sent: now.wall, leader, kind: Kind::Channel, channel: b"", payload: b"" };
         let Ok(NodeRequest::Publish { kind, channel, payload }) = NodeRequest::decode(request) else {
@@ -41,7 +47,7 @@ impl Channels {
         let may_subscribe = pubsub.may_subscribe(channel, now.mono);
         let gets_it =
             |Receiver { node, .. }: &Receiver| if *node == cx.config.node { has_own } else { may_subscribe(node) };
-        let receivers = Vec::from_iter(all_nodes(cx).filter(gets_it));
+        let receivers = Vec::from_iter(all_nodes(cx).filter(|receiver| kind == Kind::Pattern || gets_it(receiver)));
         let payload = if is_lost { b"" } else { payload };
         self.sender.publish(publisher, Offer { kind, channel, payload, ..empty }, &receivers);
     }
@@ -56,6 +62,10 @@ impl Channels {
         now: Now,
     ) -> bool {
         let reply = match NodeRequest::decode(request) {
+            Ok(NodeRequest::Offer(offer @ Offer { kind: Kind::Pattern, .. })) => {
+                pubsub.report_loss(None, &mut cx.out.deliveries);
+                self.inbox.offer(ticket, (offer, request), 0, now)
+            }
             Ok(NodeRequest::Offer(offer)) => {
                 self.inbox.offer(ticket, (offer, request), pubsub.subscribers(offer.kind, offer.channel), now)
             }
@@ -147,6 +157,14 @@ impl Channels {
         let nodes = Vec::from_iter(all_nodes(cx));
         self.sender.tick(&nodes, |node| cx.links.is_busy(node), now.mono);
         self.inbox.tick(|node| nodes.iter().any(|receiver| receiver.node == node), now.mono);
+        if pubsub.subscribed() == [0; 3] {
+            return self.silence = Silence::default();
+        }
+        let others = Vec::from_iter(nodes.into_iter().filter(|other| other.node != cx.config.node));
+        others.iter().for_each(|other| cx.links.watch(other.node, now.mono));
+        if self.silence.tick(&others, now.mono) {
+            pubsub.report_loss(None, &mut cx.out.deliveries);
+        }
     }
 
     /// The messages of the connection still reach their subscribers.

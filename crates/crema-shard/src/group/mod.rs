@@ -51,6 +51,7 @@ mod succession;
 #[cfg(test)]
 pub(crate) mod testing;
 pub mod transfer;
+mod undelivered;
 mod unpersisted;
 
 pub(crate) use apply::{AppliedEntry, Failure, OnApplied};
@@ -97,6 +98,7 @@ pub struct Group {
     durable: u64,
     disk: Disk,
     pub(crate) full_disks: full_disks::FullDisks,
+    pub(crate) undelivered: undelivered::Undelivered,
     applying: applying::Applying,
     pub(crate) lending: loan::Lending,
     pub(crate) sender: snapshot_sender::SnapshotSender,
@@ -280,6 +282,7 @@ impl Group {
             durable: 0,
             disk: Disk::new(init.checkpoint_log_bytes),
             full_disks: Default::default(),
+            undelivered: Default::default(),
             applying: Default::default(),
             lending: Default::default(),
             sender: snapshot_sender::SnapshotSender::new(init.chunk_bytes, init.context_prefix),

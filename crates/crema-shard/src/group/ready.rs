@@ -236,6 +236,9 @@ impl Group {
             // The receiver checks it, see `Lease::suspend`.
             m.index = leading.and_then(|leading| leading.lease.suspended_at()).unwrap_or(self.last_index().0);
         }
+        if matches!(m.msg_type, MessageType::MsgHeartbeat | MessageType::MsgTimeoutNow) {
+            m.reject_hint = self.undelivered.delivered().0;
+        }
         match (m.msg_type, leading, self.state.lacks_state()) {
             (MessageType::MsgHeartbeat, Some(leading), false) => {
                 m.index = leading.state_quorum.index_without(&self.raft, m.to);

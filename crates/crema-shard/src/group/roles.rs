@@ -74,6 +74,9 @@ impl Group {
                 if m.msg_type == MessageType::MsgHeartbeat && m.term >= self.term().0 && m.commit > last {
                     return Err(ShortLog(m.commit - last));
                 }
+                if matches!(m.msg_type, MessageType::MsgHeartbeat | MessageType::MsgTimeoutNow) {
+                    self.undelivered.confirm(crema_core::LogIndex(m.reject_hint));
+                }
                 Forks::tell_before_answer(&self.raft, &m, out);
                 if !self.ignores(&m, now) {
                     let header = Header { from, from_leader, log_time: envelope.log_time, floor: envelope.floor };

@@ -223,8 +223,16 @@ impl Leader {
             for (ticket, answer) in self.publishing.delivered((message.index, message.position), subscribers) {
                 self.tracking.answer(group, ticket, answer, now, out);
             }
-            self.limit_shown(group, now);
+            self.note_delivered(group, now);
         }
+    }
+
+    #[inline]
+    fn note_delivered(&self, group: &mut Group, now: MonoTime) {
+        if self.publishing.has_taken_over {
+            group.undelivered.confirm(self.publishing.delivered_until(group.applied()));
+        }
+        self.limit_shown(group, now);
     }
 
     #[inline]
@@ -264,14 +272,15 @@ impl Leader {
         out: &mut Effects,
     ) {
         self.memory.delay(need_memory);
+        if !self.publishing.has_taken_over && group.raft().applied_term() == group.term() {
+            self.take_over_messages(group, now, out);
+        }
         match self.proposals.settle(group.raft().applied_term().0, group.applied().0) {
             Settled::NoRequest => {}
             Settled::Ours(tickets, proposed) => {
                 debug_assert_eq!(tickets.len(), outcomes.len());
-                let (shard, term, index) = (group.shard(), group.term(), group.applied());
-                self.publishing.begin(index, &messages);
-                let logged = (0..).map(|position| LoggedMessage { shard, term, index, position });
-                logged.zip(messages).for_each(|message| self.tracking.publish(group, message, now, out));
+                let index = group.applied();
+                self.publish(group, index, messages, false, now, out);
                 let executed =
                     |outcome: &Outcome| if let Outcome::Reply(reply) = outcome { reply.commands() } else { 0 };
                 self.scripts.applied(index, outcomes.iter().map(executed).sum());
@@ -286,7 +295,32 @@ impl Leader {
                 out.host.answers.extend(tickets.into_iter().map(|ticket| (group.shard(), ticket, Answer::Lost)))
             }
         }
-        self.limit_shown(group, now);
+        self.note_delivered(group, now);
+    }
+
+    /// All entries of earlier leaders are applied. No write is answered before subscribers know what they may have missed.
+    #[cold]
+    fn take_over_messages(&mut self, group: &Group, now: MonoTime, out: &mut Effects) {
+        self.publishing.has_taken_over = true;
+        let last = group.data().filter(|_| !planted(Mutant::SilentMessageLoss)).map(|data| data.last_message());
+        let first = LogIndex(group.undelivered.delivered().0 + 1);
+        self.publish(group, first, group.undelivered.gaps(last.unwrap_or_default()), true, now, out);
+    }
+
+    #[inline]
+    fn publish(
+        &mut self,
+        group: &Group,
+        index: LogIndex,
+        messages: Vec<Bytes>,
+        is_lost: bool,
+        now: MonoTime,
+        out: &mut Effects,
+    ) {
+        let (shard, term) = (group.shard(), group.term());
+        self.publishing.begin(index, &messages);
+        let logged = (0..).map(|position| LoggedMessage { shard, term, index, position, is_lost });
+        logged.zip(messages).for_each(|message| self.tracking.publish(group, message, now, out));
     }
 
     // ---- changes of its slots ------------------------------------------------------------------------------------

@@ -32,6 +32,8 @@ pub(super) struct Publishing {
     read_bytes: usize,
     /// A write of this leadership could publish.
     pub(super) is_possible: bool,
+    /// It has reported the messages that earlier leaders may not have delivered.
+    pub(super) has_taken_over: bool,
     /// A run with messages may wait in the queue.
     pub(super) expects_run: bool,
     /// No later entry has such a run.
@@ -74,8 +76,13 @@ impl Publishing {
     /// The last entry that readers without the leader may see. `None` unless its log has such writes.
     #[inline]
     pub(super) fn last_shown(&self, applied: LogIndex) -> Option<LogIndex> {
-        let shown = self.entries.front().map_or(applied, |first| LogIndex(first.index.0 - 1));
-        Some(shown).filter(|shown| *shown < self.last_run)
+        Some(self.delivered_until(applied)).filter(|shown| *shown < self.last_run)
+    }
+
+    /// No message up to this entry is on its way.
+    #[inline]
+    pub(super) fn delivered_until(&self, applied: LogIndex) -> LogIndex {
+        self.entries.front().map_or(applied, |first| LogIndex(first.index.0 - 1))
     }
 
     /// Then the leader takes no further read.

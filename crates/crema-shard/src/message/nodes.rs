@@ -209,7 +209,7 @@ pub struct Offer<'a> {
     pub sent: WallTime,
     /// The shard that has committed it, and the term of its leader.
     pub leader: Option<(ShardId, Term)>,
-    /// Not [`Kind::Pattern`].
+    /// [`Kind::Pattern`] reports a gap in all channels.
     pub kind: Kind,
     /// The channel.
     #[serde(borrow, serialize_with = "as_bytes")]

@@ -21,7 +21,7 @@ const KEPT_FOR: Duration = Duration::from_secs(10);
 /// After a pause, this node reads the backlog of all senders within this time.
 const CATCH_UP: Duration = Duration::from_millis(100);
 /// Without a tick for so long, senders may have stopped to wait for this node.
-const PAUSE: Duration = Duration::from_millis(400);
+pub(super) const PAUSE: Duration = Duration::from_millis(400);
 /// Channels with the same hash share their last place.
 const CHANNEL_HASHES: u64 = 4096;
 

@@ -5,6 +5,7 @@
 //! | Part | Job |
 //! |---|---|
 //! | `sender`, `inbox` | Bring messages to the nodes in one order. |
+//! | `silence` | Finds the gaps of senders that have ended. |
 //! | `questions` | Asks several nodes, and combines their answers. Before cluster version 16, a message is such a question. |
 //! | `interests` | Leaves out nodes without subscribers. |
 //! | `key_events` | Reports the changes of keys from the `feed` to `notifications` and `caches`. |
@@ -34,6 +35,7 @@ mod notifications;
 mod questions;
 mod redirects;
 pub(crate) mod sender;
+pub(crate) mod silence;
 mod subscriptions;
 #[cfg(test)]
 mod tests;
@@ -48,8 +50,8 @@ use subscriptions::Subscriptions;
 
 /// A poll handles no further messages after so many deliveries.
 pub(crate) const MAX_DELIVERIES_PER_POLL: usize = 16 * 1024;
-/// Most bytes of names in a reply of one node.
-const MAX_LIST_BYTES: usize = 1024 * 1024;
+/// Most bytes of names in a reply of one node: about 300,000 channels. More would keep its core thread for too long.
+const MAX_LIST_BYTES: usize = 16 * 1024 * 1024;
 /// The channels on which only the node itself publishes begin with these.
 const OWN_CHANNELS: [&[u8]; 3] = [notifications::CHANNELS, b"__redis__:", b"+switch-master"];
 /// The feed waits for invalidations on their way to another node. After this time, its lease has ended anyway.

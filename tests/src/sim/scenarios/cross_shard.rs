@@ -5,9 +5,9 @@ use super::*;
 use crate::sim::collections::request::{bytes_of, send, send_split};
 use crate::sim::scripts::run_job;
 use crema_core::mutant::Mutant;
+use crema_shard::WaitSignal;
 use crema_shard::client::request::Pending;
 use crema_shard::group::Machine;
-use crema_shard::WaitSignal;
 
 pub(super) type Sent = (NodeId, (ConnId, Token), Pending);
 

@@ -230,7 +230,8 @@ fn the_late_message_of_a_deposed_leader_does_not_follow_those_of_the_next_one() 
         assert_eq!(s.reply_to(heir, &format!("{COUNT} 1 d")), "$-1");
         s.run(3_000);
         let got = received(&mut s, subscriber);
-        got == ["1", "3", MISSED] || got == ["1", "2", "3"]
+        // The new leader cannot know whether the second one has arrived.
+        got == ["1", MISSED, "3", MISSED] || got == ["1", "2", MISSED, "3"]
     });
 }
 

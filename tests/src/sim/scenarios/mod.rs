@@ -26,6 +26,7 @@ mod majority;
 mod memory;
 mod merge_mutants;
 mod merges;
+mod message_loss;
 mod message_order;
 mod offers;
 mod operator;

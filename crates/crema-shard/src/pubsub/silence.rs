@@ -1,0 +1,101 @@
+//! Finds the gaps that no sender can report any more. See `docs/design/pubsub.md`.
+//!
+//! A sender acknowledges messages without a node that does not answer. Its next request shows the gap, but not if it ends
+//! first.
+//!
+//! ```text
+//!   heard --it is silent, or this node pauses--> in doubt --the same process speaks again--> heard
+//!                                                         --another one does, or none-----> a gap
+//! ```
+
+use super::inbox::PAUSE;
+use super::sender::Receiver;
+use crema_core::{MonoTime, NodeId, Process};
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// A process that is live for so long has sent the request that shows a gap.
+const CONFIRMS_WITHIN: Duration = Duration::from_secs(1);
+/// After this time, a silent process counts as ended.
+const LONGEST_SILENCE: Duration = Duration::from_secs(10);
+
+/// What this node knows of the other processes, while it has subscribers.
+#[derive(Debug, Default)]
+pub(crate) struct Silence {
+    /// Those that were live at the last tick.
+    heard: Vec<(NodeId, Process)>,
+    ticked_at: MonoTime,
+    doubts: BTreeMap<NodeId, Doubt>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Doubt {
+    process: Process,
+    /// Whether it is live again.
+    is_back: bool,
+    /// When that last changed.
+    since: MonoTime,
+}
+
+impl Silence {
+    /// Takes the other nodes. Returns whether the subscribers may have missed messages.
+    pub(crate) fn tick(&mut self, nodes: &[Receiver], now: MonoTime) -> bool {
+        let find = |node| nodes.iter().find(|other| other.node == node);
+        let has_paused = now.since(std::mem::replace(&mut self.ticked_at, now)) >= PAUSE;
+        let live = nodes.iter().filter(|other| other.answers).filter_map(|other| Some((other.node, other.process?)));
+        for (node, process) in std::mem::replace(&mut self.heard, live.collect()) {
+            // A live process that closes its connection has waited for this node until its end.
+            if has_paused || find(node).is_some_and(|other| other.process == Some(process) && !other.answers) {
+                self.doubts.insert(node, Doubt { process, is_back: false, since: now });
+            }
+        }
+        let mut has_gap = false;
+        self.doubts.retain(|node, doubt| {
+            let speaker = find(*node).filter(|other| other.answers).and_then(|other| other.process);
+            let is_back = speaker == Some(doubt.process);
+            if is_back != doubt.is_back {
+                (doubt.is_back, doubt.since) = (is_back, now);
+            }
+            let has_ended = !is_back && (speaker.is_some() || now.since(doubt.since) >= LONGEST_SILENCE);
+            has_gap |= has_ended;
+            if is_back { now.since(doubt.since) < CONFIRMS_WITHIN } else { !has_ended }
+        });
+        has_gap
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crema_core::Incarnation;
+
+    const TICK_MS: u64 = 50;
+
+    /// Each phase has the other node's process, whether it answers, and milliseconds. With 0, this node pauses for a
+    /// second. Returns the number of gaps.
+    fn gaps(phases: &[(Option<u64>, bool, u64)]) -> usize {
+        let (mut silence, mut ms, mut gaps) = (Silence::default(), 0, 0);
+        for &(boot, answers, lasts) in phases {
+            let process = boot.map(|boot| Process { incarnation: Incarnation(1), boot });
+            ms += if lasts == 0 { 1_000 } else { 0 };
+            for _ in 0..lasts / TICK_MS {
+                ms += TICK_MS;
+                let nodes = [Receiver { node: NodeId(2), process, answers }];
+                gaps += usize::from(silence.tick(&nodes, MonoTime(ms * 1_000_000)));
+            }
+        }
+        gaps
+    }
+
+    #[test]
+    fn only_a_process_that_ends_out_of_contact_causes_a_gap() {
+        let [live, silent] = [true, false].map(|answers| (Some(1), answers, 2_000));
+        let (gone, next, pause) = ((None, false, 20_000), (Some(2), true, 100), (None, false, 0));
+        assert_eq!(gaps(&[live, gone, next]), 0);
+        assert_eq!(gaps(&[live, silent, live, gone]), 0);
+        assert_eq!(gaps(&[live, pause, live, gone]), 0);
+        assert_eq!(gaps(&[live, silent, gone, next]), 1);
+        assert_eq!(gaps(&[live, silent, next]), 1);
+        assert_eq!(gaps(&[live, pause, (Some(1), true, 100), gone]), 1);
+    }
+}
