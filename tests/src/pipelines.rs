@@ -14,7 +14,7 @@ const SCRIPT: &str = "local replies = {} for i, line in ipairs(ARGV) do local wo
     for word in line:gmatch('%S+') do words[#words + 1] = word end \
     replies[i] = redis.call(unpack(words)) end return replies";
 /// After these errors, a write was not executed or has an unknown outcome, and later writes must not run.
-const FAILURES: [&str; 6] = ["CLUSTERDOWN", "TRYAGAIN", "LOADING", "BUSY", "NOTEXECUTED", "UNKNOWN"];
+const FAILURES: [&str; 7] = ["CLUSTERDOWN", "TRYAGAIN", "LOADING", "BUSY", "NOTEXECUTED", "UNKNOWN", SLOW_SCRIPT];
 /// A node that pauses can end a script.
 const SLOW_SCRIPT: &str = "ERR the script ran for too long";
 /// Like OOM, it stops no later write.
@@ -295,11 +295,7 @@ impl Pipelines {
         let outcome = match end {
             None => Outcome::Unknown,
             Some((_, Value::Error(text))) if text.starts_with("UNKNOWN") => Outcome::Unknown,
-            Some((_, Value::Error(text)))
-                if is_failure(end) || text.starts_with(SLOW_SCRIPT) || text.contains(FULL_DISK) =>
-            {
-                Outcome::Fail
-            }
+            Some((_, Value::Error(text))) if is_failure(end) || text.contains(FULL_DISK) => Outcome::Fail,
             Some((_, reply)) => match request.steps(reply) {
                 Some(steps) => return (Outcome::Ok, steps),
                 None => {

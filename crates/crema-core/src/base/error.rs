@@ -125,11 +125,11 @@ pub enum OpError {
 }
 
 impl OpError {
-    /// Whether the shard has given the write up: it was too late, or needed a shard that does not serve. After other
+    /// Whether the shard has given the write up: its time was over, or it needed a shard that does not serve. After other
     /// errors, a write counts as executed.
     #[inline]
     pub fn is_drop(self) -> bool {
-        matches!(self, OpError::ScriptsBusy | OpError::Unavailable { .. } | OpError::Unstaged)
+        matches!(self, OpError::ScriptsBusy | OpError::ScriptTooSlow | OpError::Unavailable { .. } | OpError::Unstaged)
     }
 }
 

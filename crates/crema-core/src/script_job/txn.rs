@@ -153,13 +153,6 @@ pub(super) fn run(
     }
 }
 
-/// The cross-shard session goes on after a drop, because its requests name their chains. A further drop always passes.
-fn is_halted(request: &JobRequest, sessions: &Forecast) -> bool {
-    sessions.is_halted(request.tag)
-        && !CrossShard::uses_cross_shard_session(&request.ops)
-        && !request.refusal.is_some_and(OpError::is_drop)
-}
-
 /// `first` are the replies of the requests that the runner has executed already.
 fn attempt(start: TxnStart, requests: &[JobRequest], mut runner: Runner<'_>, first: Vec<Reply>) -> JobResult {
     let (TxnStart { id, mut sessions, broken: broken_before, .. }, write_set) = (start, runner.write_set);
@@ -172,7 +165,7 @@ fn attempt(start: TxnStart, requests: &[JobRequest], mut runner: Runner<'_>, fir
             break;
         }
         write_set.speculation.iter().for_each(|speculation| speculation.begin_request());
-        if !sessions.is_next(request.tag) || sessions.is_full(request.tag) || is_halted(request, &sessions) {
+        if !sessions.is_next(request.tag) || sessions.is_full(request.tag) {
             replies.push((request.tag, Vec::new()));
             continue;
         }
@@ -184,7 +177,8 @@ fn attempt(start: TxnStart, requests: &[JobRequest], mut runner: Runner<'_>, fir
         };
         let is_broken = chain.is_some_and(|chain| broken.contains(&chain) || broken_before.contains(&chain));
         let is_refused = is_broken && matches!(link, Link::Dependent(_)) && !planted(Mutant::PushAfterFailure);
-        let result = match Run::of_request(&request.ops) {
+        let run = Run::of_request(&request.ops);
+        let result = match run {
             _ if is_refused => Ok((Reply::Error(OpError::AfterFailure), true)),
             Some(run) => runner.run_commands(request, run),
             None => runner.run(request).map(|reply| (reply, true)),
@@ -198,11 +192,16 @@ fn attempt(start: TxnStart, requests: &[JobRequest], mut runner: Runner<'_>, fir
                 break;
             }
         };
-        broken.extend(
-            chain.filter(|_| {
-                !is_broken && matches!(reply, Reply::Error(OpError::Unavailable { .. } | OpError::Unstaged))
-            }),
-        );
+        // A halted session records only further drops. The cross-shard session goes on, because it has chains.
+        let is_halted = sessions.is_halted(request.tag) && !CrossShard::uses_cross_shard_session(&request.ops);
+        // The other commands of a run must not go on behind a dropped one.
+        let must_wait = if reply.is_drop() { run.is_some() } else { is_halted };
+        if must_wait {
+            runner.drop_effects();
+            replies.push((request.tag, Vec::new()));
+            break;
+        }
+        broken.extend(chain.filter(|_| !is_broken && reply.is_drop()));
         let reply = if write_set.allows_large() { reply.packed(runner.has_run_script) } else { reply };
         replies.push((request.tag, runner.answer(request, reply, &mut sessions)));
         if !is_exact {

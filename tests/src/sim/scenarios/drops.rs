@@ -162,3 +162,27 @@ fn on_the_cluster_port_a_drop_stops_no_write_of_another_shard() {
     let later = ["incr c", "incr b"].map(|line| client.send(&mut s, line, PATIENCE));
     assert_eq!(later.map(|token| client.result(&mut s, token)), [ClientResult::Reply(Reply::Int(1)), REFUSED]);
 }
+
+#[test]
+fn a_blocking_command_over_several_shards_is_refused_behind_a_dropped_write() {
+    let mut s = four_shards(4, 1);
+    let node = s.leader();
+    assert_eq!(s.reply_to(node, "rpush c job"), ":1");
+    s.world.kill(s.world.leader(ShardId(3)).unwrap());
+    s.run(2_000);
+    let mut client = Connection::new(&mut s, node, Rule::Strict);
+    let [_, blocking] = ["mset b 1 a 2", "blmove c d left left 0"].map(|line| client.send(&mut s, line, PATIENCE));
+    assert_eq!(client.result(&mut s, blocking), REFUSED);
+    assert_eq!(s.reply_to(node, "llen c"), ":1");
+}
+
+#[test]
+fn a_write_behind_a_script_that_runs_out_of_time_is_refused() {
+    let mut s = Scenario::with_options(Options::default(), |world| world.worker = crate::sim::scripts::run_job);
+    let node = s.leader();
+    s.world.conditions.endless_scripts = Some(SHARD);
+    let mut client = Connection::new(&mut s, node, Rule::Strict);
+    let [script, release] = ["eval return 1 k", "del lock"].map(|line| client.send(&mut s, line, PATIENCE));
+    assert_eq!(client.result(&mut s, script), ClientResult::Reply(Reply::Error(OpError::ScriptTooSlow)));
+    assert_eq!(client.result(&mut s, release), REFUSED);
+}

@@ -200,6 +200,8 @@ impl Connection {
         let may_delay = std::mem::take(&mut self.state.may_delay);
         self.state.locality.count(matches!(plan, Plan::Send(_) | Plan::Join(_)));
         let failed = front.stats.count_if_error(&out[written..]);
+        let is_dropped =
+            failed && [&b"-LOADING "[..], b"-CLUSTERDOWN "].iter().any(|code| out[written..].starts_with(code));
         if failed {
             resending::prevent(out, written, &self.link.info, self.link.kind, self.input.is_followed());
         }
@@ -207,7 +209,7 @@ impl Connection {
             out.truncate(written);
         }
         command.inspect(|command| self.probe.planned(&context, &self.state, command, &plan, since, failed));
-        if failed && view.shards.is_empty() && command.is_some_and(may_write) {
+        if (is_dropped || failed && view.shards.is_empty()) && command.is_some_and(may_write) {
             self.sequencer.fail();
         }
         let may_run_script = command.is_some_and(|command| matches!(command.row.cmd, Cmd::Scripts(_) | Cmd::Exec));

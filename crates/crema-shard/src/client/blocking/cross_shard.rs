@@ -18,7 +18,7 @@ use bytes::Bytes;
 use crema_core::extras::waiters::{MAX_WAITERS, WaiterId};
 use crema_core::mutant::{Mutant, planted};
 use crema_core::operation::blocking::{Block, ChangeWaiter, Tried, WaiterChange};
-use crema_core::operation::cross_shard::CrossShard;
+use crema_core::operation::cross_shard::{CrossShard, Link};
 use crema_core::{MonoTime, OpError, Reply, Slot, encode_ops};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -134,7 +134,8 @@ impl CrossShardWaits {
         }
         let wait = Wait { coordinator: request.to, ..Wait::new(id, caller, block.command, at.now) };
         // On the caller's connection, so that it follows the earlier commands.
-        self.unsent.push(ShardRequest { ops: wait.try_request(), ..*request });
+        let link = CrossShard::of_request(&request.ops).map_or(Link::None, |cross_shard| cross_shard.link);
+        self.unsent.push(ShardRequest { ops: wait.try_request(link), ..*request });
         self.open.insert(caller, Purpose::Try(id.number));
         self.by_caller.insert(caller, id.number);
         self.waits.insert(id.number, wait);
@@ -337,7 +338,7 @@ impl CrossShardWaits {
             self.open.insert((OWN, token), Purpose::Try(number));
             let slot = if at.has_ranks { signal.slot } else { Slot::FIRST };
             wait.coordinator = Destination::Coordinator(at.map.shard_of(slot).unwrap_or_default());
-            self.unsent.push(own_request(token, wait.coordinator, wait.try_request(), at.now));
+            self.unsent.push(own_request(token, wait.coordinator, wait.try_request(Link::None), at.now));
         }
     }
 
@@ -385,11 +386,12 @@ impl Wait {
         }
     }
 
-    fn try_request(&self) -> Bytes {
+    fn try_request(&self, link: Link) -> Bytes {
         let signal = self.trying.as_ref().and_then(|(_, cause)| cause.as_ref());
         let for_one_key = signal.and_then(|signal| Block::after_signal(&self.command, signal));
         let ops = encode_ops(&[Block { id: self.id, command: for_one_key.as_ref().unwrap_or(&self.command) }.into()]);
-        ops.and_then(|ops| CrossShard::of(&ops).request()).expect("the command was checked when it arrived")
+        ops.and_then(|ops| CrossShard { link, ..CrossShard::of(&ops) }.request())
+            .expect("the command was checked when it arrived")
     }
 }
 

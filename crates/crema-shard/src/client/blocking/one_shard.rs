@@ -395,9 +395,11 @@ impl Waits {
             ClientResult::Unknown | ClientResult::Mixed(_) => false,
         };
         let caller_waits = !matches!(phase, Phase::Confirming | Phase::GivingBack);
+        // A new session would not know that earlier writes of its connection were dropped.
+        let is_over = request == caller || deadline.map_or(self.is_cut_off(shard, now), |deadline| deadline <= now);
         if is_final {
             self.finish(number, caller_waits.then_some(result), out);
-        } else if caller_waits && deadline.map_or(self.is_cut_off(shard, now), |deadline| deadline <= now) {
+        } else if caller_waits && is_over {
             self.give_up(number, now, out);
         } else if result == ClientResult::NotApplied(Refusal::WrongShard) && !self.waits[&number].has_moved {
             self.parked.insert(number);

@@ -206,17 +206,20 @@ impl Lanes {
             Requester::Chunks => self.chunk_ended(to.receiver(), &result),
             _ => self.uploads.end_requests(|id| id == result.id()),
         }
+        let lane = self.all.get_mut(&(requester, to));
+        let is_connected = lane.is_some();
+        match (lane, &kind) {
+            (None, _) => {}
+            (Some(lane), Kind::Read { room }) => lane.open.end_read(*room),
+            (Some(lane), Kind::Write { .. }) => lane.open.writes -= 1,
+        }
         if let Kind::Write { rank: Some(rank) } = kind {
             self.note_result(to, rank, &result);
         }
-        // A closed connection gets no result.
-        let Some(lane) = self.all.get_mut(&(requester, to)) else { return };
-        match kind {
-            Kind::Read { room } => lane.open.end_read(room),
-            Kind::Write { .. } => lane.open.writes -= 1,
+        if is_connected {
+            done.push(result);
+            self.release_held(flows, (requester, to));
         }
-        done.push(result);
-        self.release_held(flows, (requester, to));
     }
 
     pub(super) fn complete_all(
@@ -255,7 +258,11 @@ impl Lanes {
     #[inline]
     fn note_result(&mut self, to: Destination, rank: NonZeroU64, result: &ShardResult) {
         if result.result.breaks_chain() && !planted(Mutant::WriteAfterDrop) {
-            self.broken.entry((result.requester, to)).and_modify(|first| *first = rank.min(*first)).or_insert(rank);
+            let id = (result.requester, to);
+            // Most connections have no further write. The flow can still have some of a closed one.
+            if self.all.get(&id).is_none_or(|lane| lane.open.writes + lane.held.len() > 0) {
+                self.broken.entry(id).and_modify(|first| *first = rank.min(*first)).or_insert(rank);
+            }
             self.dropped.push_back(result.id());
         }
     }
