@@ -40,6 +40,8 @@ mod limits;
 mod local_reads;
 #[path = "process/memory.rs"]
 mod memory;
+#[path = "process/messages.rs"]
+mod messages;
 #[path = "process/observing.rs"]
 mod observing;
 #[path = "process/operators.rs"]

@@ -96,6 +96,8 @@ pub struct Applied {
     pub cuts: Vec<u64>,
     /// What its scripts and transactions have published, in their order.
     pub messages: Vec<Bytes>,
+    /// The last entry with messages, up to this one. 0 without any.
+    pub last_message: LogIndex,
 }
 
 /// Records that this replica has removed since its start. Not replicated.

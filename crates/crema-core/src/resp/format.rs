@@ -94,6 +94,7 @@ pub fn reply_ref(out: &mut BytesMut, proto: Proto, reply: Result<ReplyRef<'_>, O
         Ok(ReplyRef::Int(ms)) if ms > 0 && format == Format::Seconds => {
             int(out, (ms.saturating_add(500) / 1000).max(1));
         }
+        Ok(ReplyRef::Encoded(encoded)) => out.extend_from_slice(encoded),
         Ok(ReplyRef::Int(1..)) if format == Format::Killed => simple(out, "OK"),
         Ok(_) if format == Format::Killed => error(out, b"NOTBUSY No scripts in execution right now."),
         Ok(ReplyRef::Int(n)) => int(out, if let Format::Number(other) = format { other.into() } else { n }),
@@ -106,7 +107,6 @@ pub fn reply_ref(out: &mut BytesMut, proto: Proto, reply: Result<ReplyRef<'_>, O
             text.chunks().chain([LINE_END]).for_each(|chunk| out.extend_from_slice(chunk));
         }
         Ok(ReplyRef::Type(kind)) => simple(out, kind.name().unwrap_or("unknown")),
-        Ok(ReplyRef::Encoded(encoded)) => out.extend_from_slice(encoded),
         Err(e) if becomes_nil(&e, name) => nil(out, proto),
         Err(e) => op_error(out, &e, name),
     }

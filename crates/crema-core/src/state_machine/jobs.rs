@@ -7,7 +7,6 @@ use crate::extras::commits::TxnId;
 use crate::extras::script_clock::ScriptClock;
 use crate::extras::session::SessionTag;
 use crate::extras::uploads::{Upload, Uploads};
-use crate::ids::LogIndex;
 use crate::log::codec::OpsRef;
 use crate::operation::cross_shard::CrossShard;
 use crate::operation::expiry::EntryTime;
@@ -72,11 +71,6 @@ impl StateMachine {
         self.extras.script_clock
     }
 
-    /// The last entry with messages, or 0.
-    pub fn last_message(&self) -> LogIndex {
-        self.extras.last_message.0
-    }
-
     /// The last applied entry.
     pub fn position(&self) -> Position {
         Position { epoch: self.epoch, index: self.applied }
@@ -113,6 +107,8 @@ impl Job {
 }
 
 /// Marks the requests that `apply` will not execute, after it has applied the `earlier` ones.
+///
+/// It may miss those of a full or halted session: `apply` then takes no further effects of the entry.
 fn refuse_copies(machine: &StateMachine, earlier: &[(SessionTag, u32)], requests: &mut [JobRequest]) {
     let mut sessions = machine.extras.sessions.forecast(machine.version(), requests.iter().map(|request| request.tag));
     let mut executes = |tag: SessionTag, numbers: u32| {

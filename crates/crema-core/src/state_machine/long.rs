@@ -193,7 +193,8 @@ impl StateMachine {
             }
             self.end_entry(current.index);
             let (cuts, messages) = (std::mem::take(&mut self.extras.cuts), std::mem::take(&mut self.extras.messages));
-            return Ok(Progress::Applied(Applied { cuts, messages, ..current.result }));
+            let last_message = self.extras.last_message.0;
+            return Ok(Progress::Applied(Applied { cuts, messages, last_message, ..current.result }));
         };
         let runner = match &wait {
             Wait::Joining(task) => task.runner(),

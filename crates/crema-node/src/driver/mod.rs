@@ -233,9 +233,13 @@ trait HostInterface: std::marker::Send + 'static {
 trait PeerControl: std::marker::Send {
     fn set_fenced(&self, node: NodeId, incarnations: &[Incarnation]);
     fn distrust(&self, peer: NodeId, incarnation: Incarnation, channel: Channel);
+    fn close(&self);
 }
 
 impl PeerControl for PeersHandle {
+    fn close(&self) {
+        PeersHandle::close(self);
+    }
     fn set_fenced(&self, node: NodeId, incarnations: &[Incarnation]) {
         PeersHandle::set_fenced(self, node, incarnations);
     }
@@ -376,6 +380,8 @@ impl<E: HostInterface> Loop<E> {
         for conn in self.conns.values() {
             conn.outbox.deliver([]);
         }
+        // Without heartbeats, open connections would look like a crash of the machine.
+        self.peers.close();
         // This frees all data and waits for the disk threads, while the peers still get the last frames.
         let _ = tokio::task::spawn_blocking(move || drop(self)).await;
     }

@@ -156,6 +156,7 @@ impl HostInterface for Fake {
 struct FakePeers(Arc<Mutex<Vec<String>>>);
 
 impl PeerControl for FakePeers {
+    fn close(&self) {}
     fn set_fenced(&self, node: NodeId, incarnations: &[Incarnation]) {
         self.0.lock().unwrap().push(format!("fence {node} {}", incarnations.len()));
     }

@@ -225,7 +225,8 @@ impl Commands {
 
     fn ask(&self, request: bytes::Bytes) -> Result<Reply, Refused> {
         let reply = self.questions.borrow_mut().ask(self.node()?.1, request, || self.write_set.must_stop());
-        reply.ok_or(Refused::limit(NO_ANSWER))
+        // As an ordinary error, a missing answer would let the script commit, and its client repeat it.
+        reply.filter(|reply| !matches!(reply, Reply::Encoded(_))).ok_or(Refused::limit(NO_ANSWER))
     }
 
     /// The node that runs the script, its driver and its port. A simulated one has none.

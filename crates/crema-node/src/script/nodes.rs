@@ -20,6 +20,8 @@ use std::time::{Duration, Instant};
 const PATIENCE: Duration = Duration::from_millis(750);
 /// The driver needs a tick to notice that the time is over.
 const DRIVER_DELAY: Duration = Duration::from_millis(250);
+/// Counting the subscribers of more channels would keep the shard waiting for too long.
+const MOST_COUNTED_NAMES: usize = 30_000;
 /// How often a waiting script looks whether it must stop.
 const STOP_CHECK: Duration = Duration::from_millis(20);
 /// A script that counts more often asks for all subscriptions instead. A round trip for each channel would take too long.
@@ -86,7 +88,9 @@ impl Questions {
             _ => None,
         };
         let mut all = HashMap::new();
-        for names in array(NodeRequest::List { kind, pattern: None })?.chunks(NAMES_AT_ONCE) {
+        let listed =
+            array(NodeRequest::List { kind, pattern: None }).filter(|names| names.len() <= MOST_COUNTED_NAMES)?;
+        for names in listed.chunks(NAMES_AT_ONCE) {
             let names =
                 names.iter().filter_map(|name| if let Reply::Bulk(name) = name { Some(&name[..]) } else { None });
             let names = OwnedArgs::new(names);

@@ -157,11 +157,12 @@ impl Channels {
         let nodes = Vec::from_iter(all_nodes(cx));
         self.sender.tick(&nodes, |node| cx.links.is_busy(node), now.mono);
         self.inbox.tick(|node| nodes.iter().any(|receiver| receiver.node == node), now.mono);
-        if pubsub.subscribed() == [0; 3] {
-            return self.silence = Silence::default();
+        let is_member = |node| cx.state.as_ref().is_some_and(|state| state.nodes.contains_key(&node));
+        let others =
+            Vec::from_iter(nodes.into_iter().filter(|other| other.node != cx.config.node && is_member(other.node)));
+        if pubsub.subscribed() != [0; 3] {
+            others.iter().for_each(|other| cx.links.watch(other.node, now.mono));
         }
-        let others = Vec::from_iter(nodes.into_iter().filter(|other| other.node != cx.config.node));
-        others.iter().for_each(|other| cx.links.watch(other.node, now.mono));
         if self.silence.tick(&others, now.mono) {
             pubsub.report_loss(None, &mut cx.out.deliveries);
         }

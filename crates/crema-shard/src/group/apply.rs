@@ -227,6 +227,7 @@ impl Group {
                 self.published()
                     .inspect(|published| published.count_cost(if applied.is_decision { 1 } else { writes }));
                 self.source.take_cuts(&mut self.state, &applied.cuts);
+                self.undelivered.note(self.applied(), &applied.messages, applied.last_message);
                 let (child, is_merge) =
                     (self.data_mut().and_then(StateMachine::take_child), std::mem::take(&mut self.is_merging));
                 on_applied(

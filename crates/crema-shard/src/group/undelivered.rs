@@ -24,12 +24,15 @@ pub(crate) struct Undelivered {
     /// Channels of the entries up to this one can be missing. There were too many, or a snapshot has replaced them.
     incomplete_until: LogIndex,
     last_applied: LogIndex,
+    /// See [`crema_core::Applied::last_message`].
+    last_message: LogIndex,
 }
 
 impl Undelivered {
     /// Call this for each applied entry. `messages` are encoded [`NodeRequest::Publish`].
     #[inline]
-    pub(crate) fn note(&mut self, index: LogIndex, messages: &[Bytes]) {
+    pub(crate) fn note(&mut self, index: LogIndex, messages: &[Bytes], last_message: LogIndex) {
+        self.last_message = last_message;
         if std::mem::replace(&mut self.last_applied, index).0 + 1 != index.0 {
             self.incomplete_until = LogIndex(index.0.saturating_sub(1));
         }
@@ -60,9 +63,9 @@ impl Undelivered {
     }
 
     /// An empty message for each channel that may have a gap. [`Kind::Pattern`] stands for all channels.
-    pub(crate) fn gaps(&self, last_message: LogIndex) -> Vec<Bytes> {
+    pub(crate) fn gaps(&self) -> Vec<Bytes> {
         let gap = |kind, channel: &[u8]| NodeRequest::Publish { kind, channel, payload: b"" }.encode();
-        if last_message <= self.delivered {
+        if self.last_message <= self.delivered {
             return Vec::new();
         }
         if self.incomplete_until > self.delivered {
@@ -84,23 +87,24 @@ mod tests {
     #[test]
     fn only_the_channels_behind_the_last_confirmation_have_gaps() {
         let mut undelivered = Undelivered::default();
-        undelivered.note(LogIndex(1), &["a", "b"].map(|channel| message(Kind::Channel, channel, "1")));
-        undelivered.note(LogIndex(2), &KINDS.map(|kind| message(kind, "b", "2")));
+        undelivered.note(LogIndex(1), &["a", "b"].map(|channel| message(Kind::Channel, channel, "1")), LogIndex(1));
+        undelivered.note(LogIndex(2), &KINDS.map(|kind| message(kind, "b", "2")), LogIndex(2));
         undelivered.confirm(LogIndex(1));
-        assert_eq!(undelivered.gaps(LogIndex(2)), KINDS.map(|kind| message(kind, "b", "")));
+        assert_eq!(undelivered.gaps(), KINDS.map(|kind| message(kind, "b", "")));
         undelivered.confirm(LogIndex(2));
-        assert!(undelivered.gaps(LogIndex(2)).is_empty());
+        assert!(undelivered.gaps().is_empty());
     }
 
     #[test]
     fn all_channels_have_gaps_behind_a_snapshot_with_messages_or_too_many_channels() {
         let (mut undelivered, all) = (Undelivered::default(), [message(Kind::Pattern, "", "")]);
-        undelivered.note(LogIndex(10), &[]);
-        assert!(undelivered.gaps(LogIndex(0)).is_empty());
-        assert_eq!(undelivered.gaps(LogIndex(7)), all);
+        undelivered.note(LogIndex(5), &[], LogIndex(0));
+        assert!(undelivered.gaps().is_empty());
+        undelivered.note(LogIndex(10), &[], LogIndex(7));
+        assert_eq!(undelivered.gaps(), all);
         undelivered.confirm(LogIndex(10));
         let many = Vec::from_iter((0..=MOST_CHANNELS).map(|channel| message(Kind::Channel, &channel.to_string(), "")));
-        undelivered.note(LogIndex(11), &many);
-        assert_eq!(undelivered.gaps(LogIndex(11)), all);
+        undelivered.note(LogIndex(11), &many, LogIndex(11));
+        assert_eq!(undelivered.gaps(), all);
     }
 }

@@ -302,9 +302,8 @@ impl Leader {
     #[cold]
     fn take_over_messages(&mut self, group: &Group, now: MonoTime, out: &mut Effects) {
         self.publishing.has_taken_over = true;
-        let last = group.data().filter(|_| !planted(Mutant::SilentMessageLoss)).map(|data| data.last_message());
-        let first = LogIndex(group.undelivered.delivered().0 + 1);
-        self.publish(group, first, group.undelivered.gaps(last.unwrap_or_default()), true, now, out);
+        let gaps = if planted(Mutant::SilentMessageLoss) { Vec::new() } else { group.undelivered.gaps() };
+        self.publish(group, LogIndex(group.undelivered.delivered().0 + 1), gaps, true, now, out);
     }
 
     #[inline]

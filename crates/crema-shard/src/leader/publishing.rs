@@ -16,7 +16,7 @@ use std::collections::VecDeque;
 
 /// With more bytes on their way, the leader takes no further writes.
 const MAX_BYTES: usize = 32 * 1024 * 1024;
-/// A transfer waits for so many ticks. Raft would give it up after ten.
+/// A transfer waits so many ticks for writes that may publish. Raft would give it up after ten.
 const TRANSFER_TICKS: u32 = 6;
 
 /// What a leader waits for after it has published.
@@ -136,7 +136,7 @@ impl Publishing {
 
     /// Whether a leader transfer must wait. `has_proposals`: whether writes wait in the log.
     pub(super) fn holds_transfer(&self, has_proposals: bool) -> bool {
-        self.transfer_ticks < TRANSFER_TICKS && (!self.is_idle() || self.is_possible && has_proposals)
+        !self.is_idle() || self.transfer_ticks < TRANSFER_TICKS && self.is_possible && has_proposals
     }
 
     /// The requests whose answers it holds.

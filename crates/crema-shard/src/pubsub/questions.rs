@@ -4,7 +4,7 @@
 //!   ask --> waits for room --> sent --all have answered, are lost, or the deadline has come--> one reply
 //! ```
 //!
-//! A node that is down has no clients. If any other node does not answer, the reply is an error.
+//! Nodes whose heartbeats are missed are left out. If any other node does not answer, the reply is an error.
 
 use super::bulk;
 use crate::client_memory::Account;
@@ -24,7 +24,8 @@ const SMALL_REPLY_BYTES: usize = 4096;
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 const PARTIAL_PAUSE: &[u8] = b"-UNKNOWN outcome partial: a node has not confirmed the pause. Repeat the command\r\n";
 const PARTIAL_KILL: &[u8] = b"-UNKNOWN outcome partial: a node has not answered. Repeat the command\r\n";
-const PARTIAL_ANSWER: &[u8] = b"-TRYAGAIN a node has not answered, so the reply would be incomplete\r\n";
+const PARTIAL_ANSWER: &[u8] =
+    b"-TRYAGAIN a node has not answered, so the reply would be incomplete; the command changed nothing\r\n";
 
 /// The unanswered requests.
 #[derive(Debug, Default)]

@@ -85,6 +85,8 @@ struct Stream {
     unstamped: BTreeMap<u64, u64>,
     /// The last request may be lost. Only a further one would show that.
     needs_probe: bool,
+    /// The last message had no path. The node's next process may have had subscribers already.
+    has_skipped: bool,
 }
 
 impl Stream {
@@ -130,14 +132,17 @@ impl Sender {
     /// Returns whether the node can get a request. Otherwise it will see a gap, if it returns.
     fn follow(&mut self, Receiver { node, process, answers }: Receiver) -> bool {
         let Some(process) = process else {
-            self.streams.entry(node).and_modify(|stream| stream.last_number += 1);
+            let stream = self.streams.entry(node).or_default();
+            (stream.last_number, stream.needs_probe, stream.has_skipped) = (stream.last_number + 1, true, true);
             return false;
         };
         if self.streams.get(&node).is_none_or(|stream| stream.process != process) {
             self.node_lost(node);
-            self.streams.insert(node, Stream { process, ..Stream::default() });
+            let needs_probe = self.streams.get(&node).is_some_and(|stream| stream.has_skipped);
+            self.streams
+                .insert(node, Stream { process, last_number: needs_probe.into(), needs_probe, ..Stream::default() });
         }
-        self.streams.entry(node).and_modify(|stream| stream.answers = answers);
+        self.streams.entry(node).and_modify(|stream| (stream.answers, stream.has_skipped) = (answers, false));
         true
     }
 

@@ -16,10 +16,10 @@ use std::time::Duration;
 
 /// A process that is live for so long has sent the request that shows a gap.
 const CONFIRMS_WITHIN: Duration = Duration::from_secs(1);
-/// After this time, a silent process counts as ended.
+/// A silent process may be gone for ever, so subscribers do not wait longer for it.
 const LONGEST_SILENCE: Duration = Duration::from_secs(10);
 
-/// What this node knows of the other processes, while it has subscribers.
+/// What this node knows of the other processes.
 #[derive(Debug, Default)]
 pub(crate) struct Silence {
     /// Those that were live at the last tick.
@@ -31,10 +31,17 @@ pub(crate) struct Silence {
 #[derive(Clone, Copy, Debug)]
 struct Doubt {
     process: Process,
-    /// Whether it is live again.
-    is_back: bool,
-    /// When that last changed.
+    state: State,
+    /// When that has begun.
     since: MonoTime,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum State {
+    Silent,
+    /// Its gap is reported. But it may still publish, so its end is a further gap.
+    Reported,
+    Back,
 }
 
 impl Silence {
@@ -46,19 +53,26 @@ impl Silence {
         for (node, process) in std::mem::replace(&mut self.heard, live.collect()) {
             // A live process that closes its connection has waited for this node until its end.
             if has_paused || find(node).is_some_and(|other| other.process == Some(process) && !other.answers) {
-                self.doubts.insert(node, Doubt { process, is_back: false, since: now });
+                self.doubts.insert(node, Doubt { process, state: State::Silent, since: now });
             }
         }
         let mut has_gap = false;
         self.doubts.retain(|node, doubt| {
             let speaker = find(*node).filter(|other| other.answers).and_then(|other| other.process);
-            let is_back = speaker == Some(doubt.process);
-            if is_back != doubt.is_back {
-                (doubt.is_back, doubt.since) = (is_back, now);
+            let lasted = now.since(doubt.since);
+            let next = match (speaker, doubt.state) {
+                (Some(other), _) if other != doubt.process => None,
+                (Some(_), State::Back) if lasted >= CONFIRMS_WITHIN => return false,
+                (Some(_), _) => Some(State::Back),
+                (None, State::Back) => Some(State::Silent),
+                (None, State::Silent) if lasted >= LONGEST_SILENCE => Some(State::Reported),
+                (None, state) => Some(state),
+            };
+            if next != Some(doubt.state) {
+                has_gap |= matches!(next, None | Some(State::Reported));
+                (doubt.state, doubt.since) = (next.unwrap_or(doubt.state), now);
             }
-            let has_ended = !is_back && (speaker.is_some() || now.since(doubt.since) >= LONGEST_SILENCE);
-            has_gap |= has_ended;
-            if is_back { now.since(doubt.since) < CONFIRMS_WITHIN } else { !has_ended }
+            next.is_some() && (doubt.state != State::Reported || find(*node).is_some())
         });
         has_gap
     }
@@ -94,7 +108,8 @@ mod tests {
         assert_eq!(gaps(&[live, gone, next]), 0);
         assert_eq!(gaps(&[live, silent, live, gone]), 0);
         assert_eq!(gaps(&[live, pause, live, gone]), 0);
-        assert_eq!(gaps(&[live, silent, gone, next]), 1);
+        assert_eq!(gaps(&[live, silent, gone]), 1);
+        assert_eq!(gaps(&[live, silent, gone, next]), 2);
         assert_eq!(gaps(&[live, silent, next]), 1);
         assert_eq!(gaps(&[live, pause, (Some(1), true, 100), gone]), 1);
     }

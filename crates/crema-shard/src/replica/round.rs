@@ -174,8 +174,6 @@ fn on_applied<'a>(leading: &'a mut Option<Box<Leading>>, children: &'a mut Child
             children.add(group, child, out);
             follow_slots(leading, group, false, now, out);
         }
-        let index = group.applied();
-        group.undelivered.note(index, &messages);
         if let Some(Leading { leader, participant, .. }) = leading.as_deref_mut() {
             leader.settle(group, (outcomes, messages), need_memory, now.mono, out);
             participant.report_logged(leader, group, now.mono, out);

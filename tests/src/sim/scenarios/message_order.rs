@@ -221,18 +221,35 @@ fn the_late_message_of_a_deposed_leader_does_not_follow_those_of_the_next_one() 
         let (other, heir) = (without_replica(&s), heir_of(&s, old));
         let subscriber = subscribe(&mut s, other, "news");
         assert_eq!(s.reply_to(old, &format!("{COUNT} 1 d")), "$-1");
-        // The offer takes longer than a transfer waits for it.
-        s.world.conditions.lags.insert((old, other), (380 + 60 * seed) * MS);
+        // The offer waits behind a burst, for longer than an election takes.
+        s.world.conditions.bandwidth = Some(4_000_000);
+        let publisher = s.world.connect();
+        (0..120 + 5 * seed).for_each(|_| _ = publish(&mut s, old, publisher, &"x".repeat(100_000)));
         s.begin(old, &format!("{COUNT} 1 d"));
-        s.run(30);
-        s.world.transfer(old, COUNTING, heir);
-        s.run(350);
+        s.run(400);
+        s.world.blocks.push(Block { from: Some(old), to: None, kind: Some(crema_shard::message::KIND_RAFT) });
+        s.wait(2_500, "another leader", |world| world.leader(COUNTING).is_some_and(|leader| leader != old));
         assert_eq!(s.reply_to(heir, &format!("{COUNT} 1 d")), "$-1");
-        s.run(3_000);
-        let got = received(&mut s, subscriber);
-        // The new leader cannot know whether the second one has arrived.
-        got == ["1", MISSED, "3", MISSED] || got == ["1", "2", MISSED, "3"]
+        s.run(8_000);
+        let got = Vec::from_iter(received(&mut s, subscriber).into_iter().filter(|text| text.len() < 10));
+        got == ["1", MISSED, "3", MISSED]
     });
+}
+
+#[test]
+fn a_transfer_waits_for_the_messages_on_a_slow_link() {
+    let mut s = four_shards(4, 3);
+    let old = s.world.leader(COUNTING).unwrap();
+    let (other, heir) = (without_replica(&s), heir_of(&s, old));
+    let subscriber = subscribe(&mut s, other, "news");
+    s.world.conditions.lags.insert((old, other), 400 * MS);
+    s.begin(old, &format!("{COUNT} 1 d"));
+    s.run(30);
+    s.world.transfer(old, COUNTING, heir);
+    s.run(350);
+    assert_eq!(s.reply_to(heir, &format!("{COUNT} 1 d")), "$-1");
+    s.run(3_000);
+    assert_eq!(received(&mut s, subscriber), ["1", "2"]);
 }
 
 #[test]
