@@ -101,6 +101,7 @@ pub(super) fn operations() -> Vec<(String, Op<'static>)> {
         CatalogChange::PutLibrary { sha: [7; 20], source: value, names: list },
         CatalogChange::DeleteLibrary { 0: value },
         CatalogChange::FlushLibraries {},
+        CatalogChange::UseScript { 0: [7; 20] },
     ] {
         add(format!("ChangeCatalog {name}"), script::ChangeCatalog(change).into());
     }

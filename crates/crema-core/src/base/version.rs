@@ -90,6 +90,10 @@ pub const THREAD_VERSION: u32 = 16;
 pub const CHAIN_VERSION: u32 = 17;
 /// The first one in which a new leader reports the messages that the last one may not have delivered.
 pub const LOST_MESSAGE_VERSION: u32 = 17;
+/// The first one in which a shard keeps the scripts that are in use.
+pub const USED_SCRIPT_VERSION: u32 = 17;
+/// The first one in which XINFO STREAM always has all fields of Redis 8.8.
+pub const STREAM_INFO_VERSION: u32 = 17;
 /// The first one in which any shard coordinates cross-shard requests, and ranks replace the global lock.
 pub const RANK_VERSION: u32 = 16;
 /// The table can say which node restores a backup.

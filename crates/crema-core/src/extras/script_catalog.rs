@@ -15,7 +15,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 /// Longest script or library in bytes.
 pub const MAX_SOURCE_BYTES: usize = 1024 * 1024;
-/// Most scripts from EVAL, and their most bytes. One more replaces the oldest. Redis 7.4 keeps as many.
+/// Most scripts from EVAL, and their most bytes. One more replaces the least recently used. Redis 7.4 keeps as many.
 const MAX_EVALUATED: (usize, usize) = (500, 2 * MAX_SOURCE_BYTES);
 /// The same for SCRIPT LOAD.
 const MAX_LOADED: (usize, usize) = (4096, 8 * MAX_SOURCE_BYTES);
@@ -61,6 +61,8 @@ pub enum CatalogChange<'a> {
     DeleteLibrary(#[serde(borrow, serialize_with = "wire::bytes")] &'a [u8]),
     /// Removes all libraries.
     FlushLibraries,
+    /// The script counts as the newest one. From cluster version 17 on.
+    UseScript(Sha),
 }
 
 impl CatalogChange<'_> {
@@ -69,25 +71,36 @@ impl CatalogChange<'_> {
         let (text, names) = match self {
             CatalogChange::AddScript { source: text, .. } | CatalogChange::DeleteLibrary(text) => (text.len(), 0),
             CatalogChange::PutLibrary { source, names, .. } => (source.len(), names.check()?),
-            CatalogChange::FlushScripts | CatalogChange::FlushLibraries => (0, 0),
+            CatalogChange::FlushScripts | CatalogChange::FlushLibraries | CatalogChange::UseScript(_) => (0, 0),
         };
         if text.max(names) <= MAX_SOURCE_BYTES { Ok(text + names) } else { Err(CodecError::TooLarge) }
     }
 }
 
-/// The newest scripts, within a limit.
+/// The scripts that were added or used last, within a limit.
 #[derive(Clone, Debug, Default)]
 pub struct Scripts {
-    sources: SharedMap<Sha, Bytes>,
+    /// Each with the turnover at the time at which it became the newest one.
+    sources: SharedMap<Sha, (Bytes, Turnover)>,
     /// The oldest first.
     order: VecDeque<Sha>,
     bytes: usize,
+    turnover: Turnover,
+}
+
+/// The scripts that have become the newest one so far. It differs between replicas, so `apply` must not depend on it.
+#[derive(Clone, Copy, Debug, Default)]
+struct Turnover {
+    count: usize,
+    bytes: usize,
+    /// Those that were not there before. Only they displace others.
+    new: usize,
 }
 
 impl Scripts {
     /// The source of a script.
     pub fn get(&self, sha: &Sha) -> Option<&Bytes> {
-        self.sources.get(sha)
+        self.sources.get(sha).map(|(source, _)| source)
     }
 
     /// Adds a script of at most [`MAX_SOURCE_BYTES`], within the limits for EVAL.
@@ -95,17 +108,48 @@ impl Scripts {
         self.add(sha, source, MAX_EVALUATED);
     }
 
+    /// Keeps such a script from being dropped next.
+    pub fn use_evaluated(&mut self, sha: &Sha) {
+        if self.is_old(sha, MAX_EVALUATED) {
+            self.renew(sha);
+        }
+    }
+
     fn add(&mut self, sha: Sha, source: &[u8], (max_count, max_bytes): (usize, usize)) {
         if self.get(&sha).is_some() {
             return;
         }
-        self.sources.insert(sha, Bytes::copy_from_slice(source));
-        self.order.push_back(sha);
+        self.turnover.new += 1;
+        self.push(sha, Bytes::copy_from_slice(source));
         self.bytes += source.len() + OVERHEAD;
         while (self.order.len() > max_count || self.bytes > max_bytes)
             && let Some(oldest) = self.order.pop_front()
         {
-            self.bytes -= self.sources.remove(&oldest).map_or(0, |source| source.len() + OVERHEAD);
+            self.bytes -= self.sources.remove(&oldest).map_or(0, |(source, _)| source.len() + OVERHEAD);
+        }
+    }
+
+    fn push(&mut self, sha: Sha, source: Bytes) {
+        self.turnover.count += 1;
+        self.turnover.bytes += source.len() + OVERHEAD;
+        self.sources.insert(sha, (source, self.turnover));
+        self.order.push_back(sha);
+    }
+
+    /// Whether it is halfway to being dropped. Only then is a use worth recording.
+    fn is_old(&self, sha: &Sha, (max_count, max_bytes): (usize, usize)) -> bool {
+        let is_full = self.order.len() > max_count / 2 || self.bytes > max_bytes / 2;
+        let has_aged = |(source, then): &(Bytes, Turnover)| {
+            let (count, bytes) = (self.turnover.count - then.count, self.turnover.bytes - then.bytes);
+            self.turnover.new > then.new && (count > max_count / 2 || bytes > (max_bytes - source.len()) / 2)
+        };
+        is_full && self.sources.get(sha).is_some_and(has_aged)
+    }
+
+    fn renew(&mut self, sha: &Sha) {
+        if let Some((source, _)) = self.sources.remove(sha) {
+            self.order.retain(|other| other != sha);
+            self.push(*sha, source);
         }
     }
 }
@@ -149,6 +193,11 @@ impl Catalog {
         self.loaded.get(sha).or_else(|| self.evaluated.get(sha))
     }
 
+    /// Whether a use of the script needs [`CatalogChange::UseScript`].
+    pub(crate) fn is_old(&self, sha: &Sha) -> bool {
+        self.loaded.is_old(sha, MAX_LOADED) || self.evaluated.is_old(sha, MAX_EVALUATED)
+    }
+
     /// Whether SCRIPT LOAD has added the script.
     pub fn is_loaded(&self, sha: &Sha) -> bool {
         self.loaded.get(sha).is_some()
@@ -182,6 +231,10 @@ impl Catalog {
         match change {
             CatalogChange::AddScript { sha, source, loaded: true } => self.loaded.add(sha, source, MAX_LOADED),
             CatalogChange::AddScript { sha, source, loaded: false } => self.evaluated.add_evaluated(sha, source),
+            CatalogChange::UseScript(sha) => {
+                self.evaluated.renew(&sha);
+                self.loaded.renew(&sha);
+            }
             CatalogChange::FlushScripts => (self.evaluated, self.loaded) = Default::default(),
             CatalogChange::PutLibrary { sha, source, names } => {
                 let mut names = names.iter().map(Bytes::copy_from_slice);

@@ -193,6 +193,13 @@ impl WriteSet {
         }
     }
 
+    /// Keeps a script of the catalog from being dropped next.
+    pub fn use_script(&self, sha: Sha) {
+        if self.version.at_least(crate::version::USED_SCRIPT_VERSION) && self.catalog().is_old(&sha) {
+            self.execute_here(OWN_SHARD, ChangeCatalog(CatalogChange::UseScript(sha)).into());
+        }
+    }
+
     /// Most bytes of the reply of one command.
     pub fn reply_limit(&self) -> usize {
         self.max_bytes

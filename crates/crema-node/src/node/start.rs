@@ -231,6 +231,7 @@ impl Core {
             limit => memory::for_clients(limit, resident::counted().unwrap_or(limit), 0),
         });
         let front = Arc::new(front_config(config, certificates.tls.clone(), clients.clone(), entropy()?));
+        front.evaluated.compiler.get_or_init(|| crate::script::compiles);
         let book = Arc::new(Mutex::new(AddressBook::new(config.gossip.auto_add_peers)));
         let ((view_changes, view_changed), (reach, reach_changed)) = (watch::channel(()), watch::channel(()));
         let on_view = view_hook(front.clone(), book.clone(), peers.clone(), view_changes, reach);

@@ -143,12 +143,14 @@ impl Request<'_> {
                 let (keys, sha) = (self.key_count(cmd)?, sha1(name));
                 let flags = self.lua.compile(&sha, checked_source(name)?)?;
                 self.write_set.remember_script(sha, name);
+                self.write_set.use_script(sha);
                 (sha, None, flags, keys)
             }
             Cmd::Evalsha => {
                 let sha = parse_sha(name).ok_or(NOSCRIPT)?;
                 let keys = self.key_count(cmd)?;
                 let flags = self.lua.compile(&sha, self.write_set.catalog().script(&sha).ok_or(NOSCRIPT)?)?;
+                self.write_set.use_script(sha);
                 (sha, None, flags, keys)
             }
             _ => {
@@ -195,6 +197,7 @@ impl Request<'_> {
             self.lua.compile(&sha, source)?;
             self.change(CatalogChange::AddScript { sha, source, loaded: true })?;
         }
+        self.write_set.use_script(sha);
         encode::bulk(self.out, hex(&sha).as_bytes());
         Ok(())
     }

@@ -25,6 +25,10 @@ mod request;
 use crate::resp::shared::scripts::{hex, sha1};
 #[cfg(feature = "scripts")]
 pub use interpreter::engine;
+#[cfg(feature = "scripts")]
+pub(crate) use lua::compiles;
+#[cfg(not(feature = "scripts"))]
+pub(crate) use without_lua::compiles;
 #[cfg(not(feature = "scripts"))]
 pub use without_lua::engine;
 
@@ -35,6 +39,10 @@ mod without_lua {
     /// An engine that refuses each script.
     pub fn engine(_seed: u64, _front: Option<std::sync::Arc<crate::resp::FrontConfig>>) -> Box<dyn Engine> {
         Box::new(WithoutLua)
+    }
+
+    pub(crate) fn compiles(_source: &[u8]) -> bool {
+        false
     }
 
     struct WithoutLua;

@@ -56,6 +56,7 @@ impl SentScripts {
                     reports.push(NodeRequest::Call(Call::AddScript { source }).encode());
                 }
                 evaluated.add_evaluated(sha, source);
+                evaluated.use_evaluated(&sha);
                 None
             }
             command::Cmd::Scripts(Cmd::ScriptFlush) => {
@@ -69,8 +70,10 @@ impl SentScripts {
                     _ => ctx.view.shard_of(Slot::FIRST).filter(|_| ctx.view.cluster_version < RANK_VERSION),
                 };
                 let is_new = |sha: &Sha| shard.is_none_or(|shard| !self.0.contains(&(*sha, shard)));
-                let sha = parse_sha(args.get(1)).filter(is_new)?;
-                let source = ctx.front.evaluated.lock().get(&sha)?.clone();
+                let (sha, mut evaluated) = (parse_sha(args.get(1))?, ctx.front.evaluated.lock());
+                evaluated.use_evaluated(&sha);
+                let source = evaluated.get(&sha).filter(|_| is_new(&sha))?.clone();
+                drop(evaluated);
                 if self.0.len() >= MAX_SENT {
                     self.0.clear();
                 }

@@ -25,7 +25,7 @@ pub(crate) fn plan(
             state.sent_scripts = SentScripts::default();
             // No script has the SHA-1 0.
             let shas = command.args.from(2).map(|text| parse_sha(text).unwrap_or_default());
-            let scripts: Vec<_> = shas.map(|sha| (sha, ctx.front.evaluated.lock().get(&sha).is_some())).collect();
+            let scripts: Vec<_> = shas.map(|sha| (sha, ctx.front.evaluated.has_valid(&sha))).collect();
             return ctx.routing().script_exists(command, &scripts);
         }
         (Cmd::ScriptFlush, _) => state.sent_scripts.forget_all(ctx, command, &mut state.new_settings),

@@ -1,15 +1,35 @@
 //! The scripts that this node knows, and the SHA-1 that names a script.
 
 use crema_core::extras::script_catalog::{Scripts, Sha};
-use std::sync::{Mutex, MutexGuard};
+use std::collections::BTreeMap;
+use std::sync::{Mutex, MutexGuard, OnceLock};
+
+/// Twice the number of scripts that a node keeps.
+const MOST_CHECKED: usize = 1000;
 
 /// The scripts that clients of any node have sent with EVAL. Only some shards have them.
 #[derive(Debug, Default)]
-pub(crate) struct Evaluated(Mutex<Scripts>);
+pub(crate) struct Evaluated {
+    scripts: Mutex<Scripts>,
+    /// Says whether a source compiles. The node sets it at its start.
+    pub(crate) compiler: OnceLock<fn(&[u8]) -> bool>,
+    /// Its results. Some clients ask before each pipeline.
+    checked: Mutex<BTreeMap<Sha, bool>>,
+}
 
 impl Evaluated {
     pub(crate) fn lock(&self) -> MutexGuard<'_, Scripts> {
-        self.0.lock().expect("no panic while held")
+        self.scripts.lock().expect("no panic while held")
+    }
+
+    /// For SCRIPT EXISTS. The node has kept the source before any leader has compiled it.
+    pub(crate) fn has_valid(&self, sha: &Sha) -> bool {
+        let Some(source) = self.lock().get(sha).cloned() else { return false };
+        let mut checked = self.checked.lock().expect("no panic while held");
+        if checked.len() >= MOST_CHECKED {
+            checked.clear();
+        }
+        *checked.entry(*sha).or_insert_with(|| self.compiler.get().is_none_or(|compiles| compiles(&source)))
     }
 }
 

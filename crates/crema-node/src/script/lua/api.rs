@@ -195,8 +195,8 @@ fn set_repl(lua: &Lua, _: &Run, args: &[Value]) -> Result<Value> {
     // The wrong count is in the text of Redis too.
     let [targets] = args else { return fail("redis.set_repl() requires two arguments.") };
     match integer(lua, targets) {
-        Some(3) => Ok(Nil),
-        Some(0..3) => fail("Crema replicates every write of a script; use redis.REPL_ALL or remove redis.set_repl()"),
+        // All writes are replicated anyway.
+        Some(0..=3) => Ok(Nil),
         _ => fail("Invalid replication flags. Use REPL_AOF, REPL_REPLICA, REPL_ALL or REPL_NONE."),
     }
 }

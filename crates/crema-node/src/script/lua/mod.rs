@@ -121,6 +121,13 @@ pub(crate) struct Lua {
     lua: mlua::Lua,
 }
 
+/// Whether [`Lua::compile`] would accept the source.
+pub(crate) fn compiles(source: &[u8]) -> bool {
+    let lua = mlua::Lua::new_with(mlua::StdLib::NONE, mlua::LuaOptions::new());
+    let (Ok(lua), Ok((_, body))) = (lua, header::of_script(source)) else { return false };
+    sandbox::compile(&lua, &lua.globals(), body, "@user_script").is_ok()
+}
+
 impl Lua {
     /// `seed` is for `math.random`. `of_all` counts the memory of the node's running scripts.
     pub(crate) fn new(limits: Limits, seed: u64, of_all: Arc<AtomicUsize>) -> Result<Lua, String> {
