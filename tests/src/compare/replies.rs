@@ -130,7 +130,7 @@ impl Exchange<'_> {
 /// - random elements, which must be in the collection, and distinct unless the count is negative;
 /// - the key of `RANDOMKEY`, which looks several times, and so may find a key of a later command in the pipeline;
 /// - times that pass between the two servers: a second, or more if their replies were measured to be that slow;
-/// - in `XINFO`, the size of Redis's radix tree, and new fields that have their default value;
+/// - in `XINFO`, the size of Redis's radix tree;
 /// - the bytes of `DUMP`, which name the version of Redis;
 /// - `OBJECT ENCODING` of a string: Redis shows how it was written, and Crema what it contains. Lists and sets are
 ///   never a `listpack` here;
@@ -166,7 +166,7 @@ pub fn agree(before: &[Exchange<'_>], last: &Exchange<'_>) -> bool {
             millis(redis).zip(millis(crema)).is_some_and(|(a, b)| (a - b).abs() <= apart)
         }
         b"xpending" => same_pending(redis, crema, apart),
-        b"xinfo" => same_info(&without_default_fields(redis), &without_default_fields(crema), apart),
+        b"xinfo" => same_info(redis, crema, apart),
         b"xreadgroup" if last.word(4) == b"claim" => same_claimed(redis, crema, apart),
         b"incrbyfloat" if redis.head.starts_with(b"-WRONGTYPE") => {
             crema.head.starts_with(b"-ERR value is not a valid float")
@@ -269,30 +269,6 @@ fn same_pending(redis: &Reply, crema: &Reply, apart: i64) -> bool {
     redis.matches(crema, |_, theirs, ours| {
         theirs.matches(ours, |i, a, b| a == b || i + 2 == theirs.elements.len() && close(a, b, apart))
     })
-}
-
-/// Crema shows these fields of `XINFO` only for streams that use `IDMP` or `XNACK`.
-const NEW_FIELDS: [(&str, i64); 7] = [
-    ("idmp-duration", 100),
-    ("idmp-maxsize", 100),
-    ("pids-tracked", 0),
-    ("iids-tracked", 0),
-    ("iids-added", 0),
-    ("iids-duplicates", 0),
-    ("nacked-count", 0),
-];
-
-fn without_default_fields(reply: &Reply) -> Reply {
-    let mut reply = Reply { elements: reply.elements.iter().map(without_default_fields).collect(), ..reply.clone() };
-    let is_default = |pair: &[Reply]| {
-        NEW_FIELDS.iter().any(|(name, n)| pair[0].content == name.as_bytes() && pair[1].number() == Some(*n))
-    };
-    while let Some(at) = reply.elements.windows(2).position(is_default) {
-        reply.elements.drain(at..at + 2);
-        let len = reply.elements.len();
-        reply.head = if reply.head[0] == b'%' { format!("%{}", len / 2) } else { format!("*{len}") }.into_bytes();
-    }
-    reply
 }
 
 fn same_info(redis: &Reply, crema: &Reply, apart: i64) -> bool {

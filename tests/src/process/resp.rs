@@ -8,7 +8,7 @@ use std::time::Duration;
 const MAX_LINE: u64 = 64 * 1024;
 const MAX_BULK: usize = 64 * 1024 * 1024;
 const MAX_ELEMENTS: usize = 1024 * 1024;
-const MAX_DEPTH: usize = 8;
+const MAX_DEPTH: usize = 24;
 
 /// A reply.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -143,3 +143,97 @@ fn the_page_of_commands_has_the_state_of_each_command_of_redis() {
         "docs/commands.md is outdated: run this test with CREMA_UPDATE_GOLDEN=1"
     );
 }
+
+/// The fields of a map of RESP2.
+fn fields_of(map: &Value) -> BTreeMap<String, &Value> {
+    let Value::Array(items) = map else { panic!("{map:?}") };
+    BTreeMap::from_iter(items.chunks(2).map(|pair| (shown(&pair[0]), &pair[1])))
+}
+
+/// What redis-cli needs for its help and hints. It shows no name of a group.
+fn syntax_of(documented: &Value) -> String {
+    let fields = fields_of(documented);
+    let own = ["type", "token", "display_text", "key_spec_index", "flags"].map(|name| fields.get(name));
+    let own = own.into_iter().filter(|_| fields.get("type") != Some(&&Value::bulk("pure-token")));
+    let parts = if let Some(Value::Array(parts)) = fields.get("arguments") { &parts[..] } else { &[] };
+    let [word, flags] = ["token", "flags"].map(|name| fields.get(name));
+    format!("{word:?} {flags:?} {:?} {:?}", Vec::from_iter(own), Vec::from_iter(parts.iter().map(syntax_of)))
+}
+
+fn syntax_of_commands(docs: &Value) -> BTreeMap<String, String> {
+    let mut all = BTreeMap::new();
+    for (name, documented) in fields_of(docs) {
+        all.insert(name, syntax_of(documented));
+        all.extend(fields_of(documented).get("subcommands").into_iter().flat_map(|subs| syntax_of_commands(subs)));
+    }
+    all
+}
+
+#[test]
+fn replies_that_describe_commands_and_clients_have_the_parts_of_those_of_redis() {
+    let _turn = turn().unwrap();
+    let Some(redis) = Redis::start_model().unwrap() else {
+        return skip("COMMAND DOCS", NO_MODEL);
+    };
+    let cluster = Cluster::ready(1, 1).unwrap();
+    let mut both = [Client::connect(redis.addr, Duration::from_secs(30)).unwrap(), super::client(&cluster, 1)];
+    let mut call = |command: &str| both.each_mut().map(|client| client.call(command).unwrap());
+
+    let [theirs, mut ours] = call("COMMAND DOCS").map(|docs| syntax_of_commands(&docs));
+    ours.retain(|name, _| theirs.contains_key(name) && name != "hotkeys");
+    assert!(ours.len() > 350, "only {} commands are compared", ours.len());
+    ours.retain(|name, syntax| *syntax != theirs[name]);
+    assert!(ours.is_empty(), "{:?}", ours.keys());
+
+    call("WATCH a b");
+    let [theirs, ours] = call("CLIENT INFO").map(|line| shown(&line));
+    let names =
+        |line: &str| Vec::from_iter(line.split(' ').filter_map(|field| Some(field.split_once('=')?.0.to_owned())));
+    assert_eq!(names(&ours), names(&theirs));
+    assert!(ours.contains(" watch=2 "), "{ours}");
+
+    let [theirs, ours] = call("FUNCTION STATS");
+    assert_eq!(ours, theirs);
+}
+
+#[test]
+fn the_list_of_clients_names_the_command_that_blocks() {
+    let _turn = turn().unwrap();
+    let cluster = Cluster::ready(1, 1).unwrap();
+    let [mut worker, mut observer] = [(); 2].map(|()| super::client(&cluster, 1));
+    worker.call("PING").unwrap();
+    worker.send(b"BLPOP jobs 0\r\n").unwrap();
+    let line = crema_tests::process::eventually("a blocked client", Duration::from_secs(30), || {
+        let all = shown(&observer.call("CLIENT LIST").unwrap());
+        all.lines()
+            .find(|line| line.contains("flags=b"))
+            .map(str::to_owned)
+            .ok_or(crema_tests::process::Failure::new(all))
+    });
+    assert!(line.as_ref().is_ok_and(|line| line.contains(" cmd=blpop ")), "{line:?}");
+}
+
+#[test]
+fn a_script_in_use_outlasts_generated_ones_and_one_that_does_not_compile_does_not_exist() {
+    let _turn = turn().unwrap();
+    let cluster = Cluster::ready(1, 2).unwrap();
+    let mut client = super::client(&cluster, 1);
+    let mut call = |words: &[&str]| shown(&client.words(words).unwrap());
+    let sha_of = |source: &str| format!("return redis.sha1hex([[{source}]])");
+    let evaluated = call(&["EVAL", &sha_of("redis.set_repl(redis.REPL_NONE) return 1"), "0"]);
+    assert_eq!(call(&["EVAL", "redis.set_repl(redis.REPL_NONE) return 1", "1", "a"]), "1");
+    let loaded = call(&["SCRIPT", "LOAD", "return 2"]);
+    // Together they exceed the bytes of both catalogs twice.
+    for number in 0..160 {
+        let generated = format!("return {number} --{}", "x".repeat(110_000));
+        call(&["SCRIPT", "LOAD", &generated]);
+        call(&["EVAL", &format!("{generated}x"), "1", "a"]);
+        assert_eq!([&evaluated, &loaded].map(|sha| call(&["EVALSHA", sha, "1", "a"])), ["1", "2"], "after {number}");
+    }
+    let broken = call(&["EVAL", &sha_of("return ("), "0"]);
+    assert!(call(&["EVAL", "return (", "0"]).contains("Error compiling script"));
+    assert_eq!(
+        client.words(&["SCRIPT", "EXISTS", &broken, &evaluated]).unwrap(),
+        Value::Array([0, 1].map(Value::Int).into())
+    );
+}

@@ -386,6 +386,8 @@ impl Connection {
 
     async fn has_read(&mut self, bytes: usize, tls_bytes: usize) {
         self.link.front.stats.bytes_in.fetch_add(bytes as u64, Ordering::Relaxed);
+        self.link.info.traffic.bytes_in.fetch_add(bytes as u64, Ordering::Relaxed);
+        self.link.info.traffic.reads.fetch_add(1, Ordering::Relaxed);
         if self.link.front.idle_timeout_s() > 0 {
             self.link.info.last_active.store(clock::mono().0, Ordering::Relaxed);
         }

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 /// The remainder of a client's id by this number is that of its node's id.
 pub const NODE_TAGS: u64 = 4096;
 /// Most bytes of all lines of [`Call::List`] of one node.
-pub const MAX_CLIENT_LIST_BYTES: usize = 8 * 1024 * 1024;
+pub const MAX_CLIENT_LIST_BYTES: usize = 16 * 1024 * 1024;
 /// The error of CLIENT TRACKING for [`Call::ABSENT`].
 pub const NO_SUCH_REDIRECT: &str = "The client ID you want redirect to does not exist";
 /// The same for [`Call::OTHER_USER`].

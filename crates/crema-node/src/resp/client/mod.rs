@@ -149,9 +149,17 @@ impl ClientState {
         info.db.store(self.db, Ordering::Relaxed);
         info.resp3.store(self.proto == Proto::Resp3, Ordering::Relaxed);
         info.queued.store(self.multi.as_ref().map_or(-1, |multi| multi.len() as i64), Ordering::Relaxed);
+        info.queued_bytes.store(self.multi.as_ref().map_or(0, Multi::bytes), Ordering::Relaxed);
+        info.watched.store(self.watch.as_ref().map_or(0, WatchGuard::keys), Ordering::Relaxed);
         info.redirect.store(self.redirect(), Ordering::Relaxed);
         info.monitors.store(self.monitors, Ordering::Relaxed);
         info.broadcasts.store(self.tracking.as_ref().is_some_and(|tracking| tracking.broadcasts), Ordering::Relaxed);
+    }
+
+    /// The same for its last command, which may still wait for its reply.
+    pub(crate) fn show_command(&self) {
+        let row = crema_core::command::table::named(self.command.as_bytes());
+        self.info.command.store(row.map_or(usize::MAX, |row| row.index), Ordering::Relaxed);
     }
 
     pub(crate) fn queued_bytes(&self) -> usize {

@@ -54,23 +54,29 @@ pub(crate) fn own_line(ctx: &Context<'_>, state: &ClientState) -> Vec<u8> {
     line(&state.info, ctx.now.mono)
 }
 
-/// Other connections see a command only after it has ended.
+/// The connection does this only at the end of a pipeline.
 fn show(state: &ClientState) {
     state.show();
-    state.info.command.store(table::named(state.command.as_bytes()).map_or(usize::MAX, |row| row.index), Relaxed);
+    state.show_command();
 }
 
-/// A line of CLIENT LIST.
+/// A line of CLIENT LIST. Libraries expect all fields of Redis. Those about its buffers and threads are 0.
 pub(super) fn line(client: &ClientInfo, now: MonoTime) -> Vec<u8> {
     let show = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     let (lib_name, lib_ver) = client.library();
     let last = MonoTime(client.last_active.load(Relaxed));
     let [sub, psub, ssub] = [0, 1, 2].map(|kind| client.subscriptions[kind].load(Relaxed));
     let (queued, redirect) = (client.queued.load(Relaxed), client.redirect.load(Relaxed));
+    let [watched, queued_bytes] = [&client.watched, &client.queued_bytes].map(|count| count.load(Relaxed));
+    let (traffic, unread) = (&client.traffic, client.account.unread());
+    let [reads, bytes_in, bytes_out, commands] =
+        [&traffic.reads, &traffic.bytes_in, &traffic.bytes_out, &traffic.commands].map(|count| count.load(Relaxed));
     format!(
         "id={} addr={} laddr={} fd=-1 name={} age={} idle={} flags={} db={} sub={sub} psub={psub} ssub={ssub} \
-         multi={queued} watch=0 tot-mem={} events=r cmd={} user={} redir={redirect} resp={} lib-name={} \
-         lib-ver={}\n",
+         multi={queued} watch={watched} qbuf=0 qbuf-free=0 argv-mem=0 multi-mem={queued_bytes} rbs=0 rbp=0 obl=0 oll=0 \
+         omem={unread} omem-shared=0 omem-unshared={unread} tot-mem={} events=r cmd={} user={} redir={redirect} resp={} \
+         lib-name={} lib-ver={} io-thread=0 tot-net-in={bytes_in} tot-net-out={bytes_out} tot-cmds={commands} \
+         read-events={reads} avg-pipeline-len-sum={commands} avg-pipeline-len-cnt={reads}\n",
         client.id,
         client.peer,
         client.local,
@@ -79,7 +85,7 @@ pub(super) fn line(client: &ClientInfo, now: MonoTime) -> Vec<u8> {
         now.since(last).as_secs(),
         client.flags(),
         client.db.load(Relaxed),
-        client.account.bytes() + client.account.unread(),
+        client.account.bytes() + unread,
         table::rows().get(client.command.load(Relaxed)).map_or("NULL", |row| row.name),
         show(&client.user()),
         if client.resp3.load(Relaxed) { 3 } else { 2 },
@@ -235,7 +241,7 @@ mod tests {
         assert_eq!(p.local("client setinfo lib-ver 1.2"), "+OK\r\n");
         assert_eq!(p.local("client setinfo foo 1"), "-ERR Unrecognized option 'foo'\r\n");
         let line = p.local("client info");
-        assert!(line.ends_with("lib-name=redis-py lib-ver=1.2\n\r\n"), "{line}");
+        assert!(line.contains(" lib-name=redis-py lib-ver=1.2 "), "{line}");
         assert!(line.contains("id=1 ") && line.contains("addr=192.0.2.1:5000 laddr=192.0.2.9:6379 "));
         assert_eq!(
             p.local("client maint_notifications on"),

@@ -1,5 +1,6 @@
 //! COMMAND and the HELP subcommands, which describe the table of commands.
 
+use super::usage;
 use bytes::BytesMut;
 use crema_core::command::{Args, At, Caller, FLAG_NAMES, KeySpec, List, Row, access, prepare, table};
 use crema_core::glob::glob_match;
@@ -83,11 +84,15 @@ fn key_spec(out: &mut BytesMut, proto: Proto, spec: &KeySpec, keyword: &str) {
 
 pub(crate) fn docs(out: &mut BytesMut, proto: Proto, row: &Row) {
     encode::bulk(out, row.name.as_bytes());
-    let subs = table::subcommands(row);
-    encode::map(out, proto, 3 + usize::from(!subs.is_empty()));
+    let (subs, arguments) = (table::subcommands(row), usage::arguments_of(row.name));
+    encode::map(out, proto, 3 + usize::from(!arguments.is_empty()) + usize::from(!subs.is_empty()));
     for (key, value) in [("summary", row.summary), ("since", row.since), ("group", row.group)] {
         encode::bulk(out, key.as_bytes());
         encode::bulk(out, value.as_bytes());
+    }
+    if !arguments.is_empty() {
+        encode::bulk(out, b"arguments");
+        usage::write(out, proto, &arguments);
     }
     if !subs.is_empty() {
         encode::bulk(out, b"subcommands");
@@ -182,7 +187,7 @@ mod tests {
         assert!(p.local("command").starts_with(&format!("*{}\r\n*10\r\n", table::commands().len())));
         assert_eq!(p.local("command info"), p.local("command"));
         let docs = p.local("command docs get client|id");
-        assert!(docs.starts_with("*4\r\n$3\r\nget\r\n*6\r\n$7\r\nsummary\r\n") && docs.contains("client|id"), "{docs}");
+        assert!(docs.starts_with("*4\r\n$3\r\nget\r\n*8\r\n$7\r\nsummary\r\n") && docs.contains("client|id"), "{docs}");
         assert!(p.local("sentinel help").starts_with(&format!("*{}\r\n+SENTINEL <subcommand>", 1 + 2 * 7)));
     }
 

@@ -18,4 +18,5 @@ pub(crate) mod sentinel;
 pub(crate) mod settings;
 pub(crate) mod tracking;
 pub(crate) mod transaction;
+mod usage;
 pub(crate) mod watch;

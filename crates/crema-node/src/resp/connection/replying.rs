@@ -160,6 +160,7 @@ impl Connection {
                 Ok(n) => {
                     written += n;
                     self.link.front.stats.bytes_out.fetch_add(n as u64, Ordering::Relaxed);
+                    self.link.info.traffic.bytes_out.fetch_add(n as u64, Ordering::Relaxed);
                     self.blocked.take_if(|blocked| blocked.confirm(n, &self.link));
                     self.share_thread(n).await;
                 }

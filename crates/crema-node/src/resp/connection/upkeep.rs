@@ -46,13 +46,18 @@ pub(super) struct Upkeep {
     overdue_since: Option<Instant>,
     /// The number of commands at the last check.
     commands_at_check: u64,
+    /// The last command that other connections can see.
+    shown_command: &'static str,
 }
 
 impl Connection {
     /// Reports the held memory in place of its reservations. Also adds to the statistics.
     pub(super) fn count(&mut self) {
-        if let Some(command) = self.tally.flush(&self.link.front.stats) {
-            self.link.info.command.store(command, Ordering::Relaxed);
+        self.tally.flush(&self.link.front.stats);
+        self.link.info.traffic.commands.store(self.commands, Ordering::Relaxed);
+        if !std::ptr::eq(self.upkeep.shown_command, self.state.command) {
+            self.upkeep.shown_command = self.state.command;
+            self.state.show_command();
         }
         if self.blocked.is_none() {
             self.link.info.is_unblocking.store(false, Ordering::Release);

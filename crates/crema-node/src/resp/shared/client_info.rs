@@ -34,6 +34,11 @@ pub struct ClientInfo {
     pub resp3: AtomicBool,
     /// The position of its last command in the table of commands.
     pub command: AtomicUsize,
+    /// The keys that it watches.
+    pub(crate) watched: AtomicUsize,
+    /// Bytes of the commands in its transaction.
+    pub(crate) queued_bytes: AtomicUsize,
+    pub(crate) traffic: Traffic,
     /// Number of commands in its transaction; -1 without one.
     pub queued: AtomicI64,
     /// What CLIENT GETREDIR returns: -1 without CLIENT TRACKING, 0 without another connection.
@@ -87,6 +92,9 @@ impl ClientInfo {
             db: AtomicU8::new(0),
             resp3: AtomicBool::new(false),
             command: AtomicUsize::new(usize::MAX),
+            watched: AtomicUsize::new(0),
+            queued_bytes: AtomicUsize::new(0),
+            traffic: Traffic::default(),
             queued: AtomicI64::new(-1),
             redirect: AtomicI64::new(-1),
             is_paused: AtomicBool::new(false),
@@ -188,6 +196,16 @@ impl ClientInfo {
         let field = if is_name { &mut names.lib_name } else { &mut names.lib_ver };
         *field = value.into();
     }
+}
+
+/// Since the connection was opened.
+#[derive(Debug, Default)]
+pub(crate) struct Traffic {
+    /// Of its socket.
+    pub(crate) reads: AtomicU64,
+    pub(crate) bytes_in: AtomicU64,
+    pub(crate) bytes_out: AtomicU64,
+    pub(crate) commands: AtomicU64,
 }
 
 #[derive(Debug, Default)]

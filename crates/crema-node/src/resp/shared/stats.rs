@@ -172,14 +172,11 @@ impl Tally {
         self.since.is_some()
     }
 
-    /// Returns the position of the last command among all.
-    pub(crate) fn flush(&mut self, stats: &FrontStats) -> Option<usize> {
-        if self.counts == Counts::default() {
-            return None;
+    pub(crate) fn flush(&mut self, stats: &FrontStats) {
+        if self.counts != Counts::default() {
+            self.flush_latency(stats);
+            stats.add(self.position, std::mem::take(&mut self.counts));
         }
-        self.flush_latency(stats);
-        stats.add(self.position, std::mem::take(&mut self.counts));
-        Some(self.position)
     }
 
     fn flush_latency(&mut self, stats: &FrontStats) {

@@ -135,8 +135,9 @@ pub(super) fn consumers(call: &mut Call<'_>, db: &Reading<'_>) -> Done {
 
 pub(super) fn stream(call: &mut Call<'_>, db: &Reading<'_>) -> Done {
     let stream = &existing(call, db)?;
+    let has_all_fields = db.version.at_least(crate::version::STREAM_INFO_VERSION);
     let count = match call.args.len() {
-        3 => return summarize_stream(call, stream, db.time),
+        3 => return summarize_stream(call, stream, db.time, has_all_fields),
         4 if call.is(3, "full") => FULL_COUNT,
         6 if call.is(3, "full") && call.is(4, "count") => match call.integer(5)? {
             ..0 => FULL_COUNT,
@@ -144,11 +145,11 @@ pub(super) fn stream(call: &mut Call<'_>, db: &Reading<'_>) -> Done {
         },
         _ => return Err(subcommand_syntax(call)),
     };
-    FullReport { stream, count, time: db.time }.reply(call)
+    FullReport { stream, count, time: db.time, has_all_fields }.reply(call)
 }
 
-fn summarize_stream(call: &mut Call<'_>, stream: &Collection, time: EntryTime) -> Done {
-    begin_stream_map(call, 10, stream, time);
+fn summarize_stream(call: &mut Call<'_>, stream: &Collection, time: EntryTime, has_all_fields: bool) -> Done {
+    begin_stream_map(call, 10, stream, time, has_all_fields);
     field(call, "groups").count(Group::all(stream).len());
     for (name, entry) in [("first-entry", entries::first(stream)), ("last-entry", entries::last(stream))] {
         field(call, name);
@@ -166,18 +167,20 @@ struct FullReport<'s> {
     /// Limits each list of entries.
     count: usize,
     time: EntryTime,
+    /// Otherwise only a stream that uses IDMP or XNACK has their fields.
+    has_all_fields: bool,
 }
 
 impl FullReport<'_> {
     fn reply(&self, call: &mut Call<'_>) -> Done {
-        begin_stream_map(call, 9, self.stream, self.time);
+        begin_stream_map(call, 9, self.stream, self.time, self.has_all_fields);
         field(call, "entries");
         entries::reply(call, entries::oldest_first(self.stream, Interval::ALL).take(self.count))?;
         let (groups, progress) = (Group::all(self.stream), Progress::of(call, self.stream));
         field(call, "groups").array(groups.len());
         for group in groups {
-            // Libraries that do not know a field can fail, so a group has it only after XNACK.
-            let released = Some(group.pending_count(self.stream, Some(&Consumer::NONE))).filter(|count| *count > 0);
+            let released = Some(group.pending_count(self.stream, Some(&Consumer::NONE)))
+                .filter(|count| *count > 0 || self.has_all_fields);
             begin_named_map(call, 7 + usize::from(released.is_some()), group.name)?;
             position_fields(call, &group, &progress);
             self.pending_fields(call, &group, None, released)?;
@@ -222,9 +225,9 @@ fn existing(call: &Call<'_>, db: &Reading<'_>) -> Done<Collection> {
     Ok(Some(db.get(call.arg(2), STREAM)?).filter(|stream| !stream.is_empty()).ok_or("no such key")?)
 }
 
-fn begin_stream_map(call: &mut Call<'_>, fields: usize, stream: &Collection, time: EntryTime) {
+fn begin_stream_map(call: &mut Call<'_>, fields: usize, stream: &Collection, time: EntryTime, has_all_fields: bool) {
     let (counters, blocks) = (Counters::of(stream), entries::block_ranks(stream).len());
-    let of_producers = producers::info(stream, wall_ms(time) as u64);
+    let of_producers = producers::info(stream, wall_ms(time) as u64, has_all_fields);
     call.out.map(fields + of_producers.len());
     field(call, "length").count(counters.len);
     field(call, "radix-tree-keys").count(blocks);

@@ -201,9 +201,9 @@ pub(super) fn import(
     Ok(())
 }
 
-/// The fields for XINFO STREAM. Libraries that do not know them can fail, so only a stream with producers has them.
-pub(super) fn info(stream: &Collection, now_ms: u64) -> Vec<(&'static str, i64)> {
-    let Some(state) = State::of(stream) else { return Vec::new() };
+/// The fields for XINFO STREAM. A stream without producers has them only with `has_all_fields`.
+pub(super) fn info(stream: &Collection, now_ms: u64, has_all_fields: bool) -> Vec<(&'static str, i64)> {
+    let Some(state) = State::of(stream).or_else(|| has_all_fields.then(State::default)) else { return Vec::new() };
     let first = stream.rank(&key(BY_AGE, &[&id_bytes(state.first_id(now_ms))]));
     let names = stream.with_prefix(&key(BY_AGE, &[])).end.saturating_sub(first);
     vec![
