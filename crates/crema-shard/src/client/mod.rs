@@ -203,7 +203,10 @@ impl Clients {
             (Some(block), Destination::CrossShard | Destination::Coordinator(_)) => {
                 self.with_cross_shard_waits(cx, now, |waits, at| waits.begin(&request, block, at));
             }
-            (Some(block), Destination::Shard(shard)) => self.waits.begin(&request, shard, block, now.mono, &mut cx.out),
+            (Some(block), Destination::Shard(shard)) => {
+                let is_dependent = request.rank.is_some() && self.gateway.has_lane(request.requester, request.to);
+                self.waits.begin(&request, (shard, is_dependent), block, now.mono, &mut cx.out);
+            }
         }
         self.send_for_waits(cx);
     }

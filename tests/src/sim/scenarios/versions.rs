@@ -67,7 +67,8 @@ fn a_running_script_ends_under_the_version_with_which_it_began() {
     finalize(&mut s);
     let write = s.ask(leader, conn, "k", &Command::Incr, PATIENCE);
     assert!(replied(&s.answer(write, 6_000)));
-    assert_eq!(entries(&s), ["write", "write", "version", "write"]);
+    // The script has run out of time. So its session is halted for the first copy of the last write.
+    assert_eq!(entries(&s), ["write", "write", "version", "write", "write"]);
 }
 
 #[test]

@@ -313,7 +313,7 @@ impl CrossShardWaits {
             let request = own_request(Token(self.last_token), shard.into(), Bytes::new(), at.now);
             signal.request = Some((OWN, request.token));
             self.open.insert((OWN, request.token), Purpose::Signal(command.clone()));
-            at.waits.begin(&request, shard, Block { id: WaiterId::default(), command }, at.now, at.out);
+            at.waits.begin(&request, (shard, false), Block { id: WaiterId::default(), command }, at.now, at.out);
         }
     }
 

@@ -92,6 +92,8 @@ struct Wait {
     further: Option<Vec<ShardId>>,
     /// The shards have changed since its last request.
     has_moved: bool,
+    /// It must not run without the earlier writes of its connection, which were open.
+    is_dependent: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -143,7 +145,7 @@ impl Waits {
     pub(crate) fn begin(
         &mut self,
         request: &ShardRequest,
-        shard: ShardId,
+        (shard, is_dependent): (ShardId, bool),
         block: Block<'_>,
         now: MonoTime,
         out: &mut Effects,
@@ -154,6 +156,7 @@ impl Waits {
             return complete(caller, ClientResult::Reply(Reply::Error(OpError::TooManyWaiters)), out);
         };
         self.add(number, caller, (shard, block.slots()), block.command, deadline, now);
+        self.waits.entry(number).and_modify(|wait| wait.is_dependent = is_dependent);
         // On the caller's connection, so that it follows the earlier commands.
         self.open.insert(caller, (Purpose::Wait(number), now));
         self.unsent.push(ShardRequest { ops, ..*request });
@@ -206,6 +209,7 @@ impl Waits {
             slots,
             further: None,
             has_moved: false,
+            is_dependent: false,
         };
         self.waits.insert(number, wait);
         self.by_caller.insert(caller, number);
@@ -388,7 +392,7 @@ impl Waits {
     }
 
     fn take_failure(&mut self, number: u64, result: ClientResult, now: MonoTime, out: &mut Effects) {
-        let Wait { caller, request, shard, phase, deadline, .. } = self.waits[&number];
+        let Wait { caller, request, shard, phase, deadline, is_dependent, .. } = self.waits[&number];
         let is_final = match result {
             ClientResult::Reply(_) => true,
             ClientResult::NotApplied(_) => request == caller,
@@ -396,7 +400,8 @@ impl Waits {
         };
         let caller_waits = !matches!(phase, Phase::Confirming | Phase::GivingBack);
         // A new session would not know that earlier writes of its connection were dropped.
-        let is_over = request == caller || deadline.map_or(self.is_cut_off(shard, now), |deadline| deadline <= now);
+        let is_over = is_dependent && request == caller
+            || deadline.map_or(self.is_cut_off(shard, now), |deadline| deadline <= now);
         if is_final {
             self.finish(number, caller_waits.then_some(result), out);
         } else if caller_waits && is_over {
