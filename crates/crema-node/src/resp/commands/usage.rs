@@ -13,8 +13,8 @@ use bytes::BytesMut;
 use crema_core::resp::encode::{self, Proto};
 
 const USAGE: &str = include_str!("usage.txt");
-const TYPES: [(&str, &str); 4] =
-    [("int", "integer"), ("float", "double"), ("time", "unix-time"), ("pattern", "pattern")];
+const TYPES: [(&str, &str); 5] =
+    [("key", "key"), ("int", "integer"), ("float", "double"), ("time", "unix-time"), ("pattern", "pattern")];
 
 /// An argument, or a group of them.
 #[derive(Debug, Default, PartialEq)]
@@ -123,12 +123,10 @@ impl Parser {
         }
         let whole = self.name();
         let (name, suffix) = whole.rsplit_once(':').unwrap_or((whole, ""));
-        let (name, kind, key_spec) =
-            match (suffix.strip_prefix("key"), TYPES.iter().find(|(short, _)| *short == suffix)) {
-                (Some(number), _) => (name, "key", Some(number.parse().unwrap_or(0))),
-                (None, Some((_, kind))) => (name, *kind, None),
-                (None, None) => (whole, "string", None),
-            };
+        let short = suffix.trim_end_matches(|c: char| c.is_ascii_digit());
+        let known = TYPES.iter().find(|(known, _)| *known == short);
+        let (name, kind) = known.map_or((whole, "string"), |(_, kind)| (name, *kind));
+        let key_spec = suffix[short.len()..].parse().ok().or((kind == "key").then_some(0));
         Argument { name: name.to_owned(), kind, key_spec, ..Argument::default() }
     }
 }
