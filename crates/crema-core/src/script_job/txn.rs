@@ -165,7 +165,11 @@ fn attempt(start: TxnStart, requests: &[JobRequest], mut runner: Runner<'_>, fir
             break;
         }
         write_set.speculation.iter().for_each(|speculation| speculation.begin_request());
-        if !sessions.is_next(request.tag) || sessions.is_full(request.tag) {
+        let (is_next, run) = (sessions.is_next(request.tag), Run::of_request(&request.ops));
+        // A halted session records only further drops. The cross-shard session goes on, because it has chains.
+        let is_halted = sessions.is_halted(request.tag) && !CrossShard::uses_cross_shard_session(&request.ops);
+        // A run must not even begin then: only the effects of its last command could be dropped.
+        if !is_next || sessions.is_full(request.tag) || is_halted && run.is_some() {
             replies.push((request.tag, Vec::new()));
             continue;
         }
@@ -177,7 +181,6 @@ fn attempt(start: TxnStart, requests: &[JobRequest], mut runner: Runner<'_>, fir
         };
         let is_broken = chain.is_some_and(|chain| broken.contains(&chain) || broken_before.contains(&chain));
         let is_refused = is_broken && matches!(link, Link::Dependent(_)) && !planted(Mutant::PushAfterFailure);
-        let run = Run::of_request(&request.ops);
         let result = match run {
             _ if is_refused => Ok((Reply::Error(OpError::AfterFailure), true)),
             Some(run) => runner.run_commands(request, run),
@@ -192,8 +195,6 @@ fn attempt(start: TxnStart, requests: &[JobRequest], mut runner: Runner<'_>, fir
                 break;
             }
         };
-        // A halted session records only further drops. The cross-shard session goes on, because it has chains.
-        let is_halted = sessions.is_halted(request.tag) && !CrossShard::uses_cross_shard_session(&request.ops);
         // The other commands of a run must not go on behind a dropped one.
         let must_wait = if reply.is_drop() { run.is_some() } else { is_halted };
         if must_wait {

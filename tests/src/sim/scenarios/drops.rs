@@ -186,3 +186,21 @@ fn a_write_behind_a_script_that_runs_out_of_time_is_refused() {
     assert_eq!(client.result(&mut s, script), ClientResult::Reply(Reply::Error(OpError::ScriptTooSlow)));
     assert_eq!(client.result(&mut s, release), REFUSED);
 }
+
+#[test]
+fn a_run_of_another_client_behind_a_dropped_script_is_executed_once() {
+    let mut s = four_shards(4, 1);
+    let node = s.leader();
+    s.expect(node, "b", Command::Incr, Reply::Int(1));
+    s.world.kill(s.world.leader(ShardId(3)).unwrap());
+    s.run(2_000);
+    let (mut client, other) = (Connection::new(&mut s, node, Rule::Strict), s.world.connect());
+    let script = client.send(&mut s, "eval redis.call('incr','a') 1 b", PATIENCE);
+    let incr = crema_core::operation::string::IncrBy { key: crema_core::KeyRef::new(0, b"b").unwrap(), by: 1 };
+    let one = crema_core::Run::of(&incr.into(), &mut Vec::new()).unwrap().request();
+    let three = crema_core::Run::join([(); 3].into_iter().filter_map(|()| crema_core::Run::of_request(&one)));
+    let run = s.world.submit(node, other, "b", true, three, PATIENCE).unwrap();
+    assert!(matches!(client.result(&mut s, script), ClientResult::NotApplied(_)));
+    assert!(replied(&s.answer((other, run), 6_000)));
+    s.expect(node, "b", Command::Get, bulk("4"));
+}
