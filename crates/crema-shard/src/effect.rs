@@ -249,8 +249,22 @@ pub struct LogWrite {
     pub state: Option<u64>,
 }
 
+/// A change of a replica's checkpoint files. The shell performs them in order.
+#[derive(Clone, Debug)]
+pub enum CheckpointChange {
+    /// Appends to a file.
+    Write(CheckpointWrite),
+    /// Deletes the files that no record will name: an unfinished one, and the complete ones of later indices.
+    Discard {
+        /// The replica.
+        replica: ReplicaId,
+        /// The index at which its last record starts the log. An earlier record may still be the durable one.
+        after: u64,
+    },
+}
+
 /// A part of a checkpoint. Parts of one (replica, file) come in order. Report each with [`crate::Input::CheckpointWritten`],
-/// the last one only when the whole file is durable. A higher file number replaces an unfinished file.
+/// the last one only when the whole file is durable. A replica has one unfinished file at most.
 #[derive(Clone, Debug)]
 pub struct CheckpointWrite {
     /// The group.
@@ -448,8 +462,8 @@ pub struct HostWork {
 pub struct Effects {
     /// Batches to make durable.
     pub persist: Vec<PersistBatch>,
-    /// Parts of checkpoints to write.
-    pub checkpoints: Vec<CheckpointWrite>,
+    /// Checkpoints to write or to delete.
+    pub checkpoints: Vec<CheckpointChange>,
     /// Jobs to run on other threads. Report each with [`crate::Input::JobDone`].
     pub jobs: Vec<(JobId, Job)>,
     /// Other work for such threads. Report each with [`crate::Input::TaskDone`].

@@ -64,8 +64,8 @@ pub use cluster::table::{MetaState, NodeRecord, ShardPlacement};
 pub use config::{AutoVoters, HostConfig};
 pub use disk_room::{DiskRoom, DiskSpace};
 pub use effect::{
-    BackupEvent, BadFrame, CheckpointWrite, ClientResult, Completion, Content, Delivery, Destination, Effects,
-    LedShard, LogWrite, Note, PersistBatch, Refusal, Requester, Send, ShardRequest,
+    BackupEvent, BadFrame, CheckpointChange, CheckpointWrite, ClientResult, Completion, Content, Delivery, Destination,
+    Effects, LedShard, LogWrite, Note, PersistBatch, Refusal, Requester, Send, ShardRequest,
 };
 pub use group::ReadMode;
 pub use host::{Host, HostStatus, ShardStatus};

@@ -10,7 +10,7 @@
 
 use crate::client_memory::ClientMemory;
 use crate::config::HostConfig;
-use crate::effect::{BackupEvent, ClientResult, Effects, LogWrite};
+use crate::effect::{BackupEvent, CheckpointChange, ClientResult, Effects, LogWrite};
 use crate::group::durable::{DataInMemory, GroupRecord, Recovered, StoredData};
 use crate::group::{Machine, restore_machine};
 use crate::host::Host;
@@ -194,9 +194,14 @@ pub fn digest(effects: &Effects) -> u64 {
             entries.iter().for_each(|e| hash.0.update(payload(e)));
         }
     }
-    for write in &effects.checkpoints {
-        hash.add(&(write.replica, write.file, write.index, write.seq, write.last));
-        hash.0.update(&write.chunk);
+    for change in &effects.checkpoints {
+        match change {
+            CheckpointChange::Write(write) => {
+                hash.add(&(write.replica, write.file, write.index, write.seq, write.last));
+                hash.0.update(&write.chunk);
+            }
+            CheckpointChange::Discard { replica, after } => hash.add(&(replica, after)),
+        }
     }
     for send in &effects.sends {
         hash.add(&(send.to, send.channel));

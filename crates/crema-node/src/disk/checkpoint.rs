@@ -116,6 +116,11 @@ pub fn keep_from(dir: &Path, newest: CheckpointId) -> Result<(), CheckpointError
     remove_if(dir, |id| id.replica == newest.replica && id.index < newest.index)
 }
 
+/// Deletes the replica's checkpoints that are newer than `last`.
+pub(crate) fn keep_until(dir: &Path, last: CheckpointId) -> Result<(), CheckpointError> {
+    remove_if(dir, |id| id.replica == last.replica && id.index > last.index)
+}
+
 /// Deletes all checkpoints of a replica.
 pub fn remove_replica(dir: &Path, replica: u64) -> Result<(), CheckpointError> {
     remove_if(dir, |id| id.replica == replica)

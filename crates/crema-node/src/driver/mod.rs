@@ -651,9 +651,9 @@ impl<E: HostInterface> Loop<E> {
                 None => self.host.handle(clock::now(), HostInput::Persisted(batch.number)),
             }
         }
-        for write in effects.checkpoints.drain(..) {
+        for change in effects.checkpoints.drain(..) {
             if let Some(storage) = &mut self.storage {
-                storage.write_checkpoint_chunk(write);
+                storage.change_checkpoint(change);
             }
         }
         self.garbage.take(&mut effects.garbage);

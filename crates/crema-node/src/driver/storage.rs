@@ -25,7 +25,7 @@ use crate::driver::data_on_disk::DataOnDisk;
 use crate::driver::{Input, Inputs};
 use crema_core::{NodeId, ReplicaId};
 use crema_shard::host::DISK_TIMEOUT;
-use crema_shard::{CheckpointWrite, DiskSpace, PersistBatch};
+use crema_shard::{CheckpointChange, CheckpointWrite, DiskSpace, PersistBatch};
 use crossbeam::channel::{Receiver, Sender, unbounded};
 use std::collections::{HashMap, VecDeque};
 use std::path::{Path, PathBuf};
@@ -201,7 +201,7 @@ pub struct Storage {
 }
 
 enum Job {
-    Write(CheckpointWrite),
+    Change(CheckpointChange),
     DeleteOlder(CheckpointId),
     DeleteAll(u64),
 }
@@ -265,9 +265,9 @@ impl Storage {
     }
 
     /// Replicas wait for acknowledgements, so each has only a few chunks in this queue.
-    pub(crate) fn write_checkpoint_chunk(&mut self, write: CheckpointWrite) {
+    pub(crate) fn change_checkpoint(&mut self, change: CheckpointChange) {
         if let Some(checkpoints) = &self.checkpoints {
-            let _ = checkpoints.send(Job::Write(write));
+            let _ = checkpoints.send(Job::Change(change));
         }
     }
 
@@ -323,7 +323,12 @@ impl CheckpointThread {
     fn run(mut self, jobs: &Receiver<Job>) {
         for job in jobs {
             let done = match job {
-                Job::Write(w) => self.take_chunk(&w).map(Some),
+                Job::Change(CheckpointChange::Write(w)) => self.take_chunk(&w).map(Some),
+                Job::Change(CheckpointChange::Discard { replica, after }) => {
+                    // Dropping an unfinished writer deletes its file.
+                    self.files.remove(&replica);
+                    checkpoint::keep_until(&self.dir, CheckpointId { replica: replica.0, index: after }).map(|()| None)
+                }
                 Job::DeleteOlder(id) => checkpoint::keep_from(&self.dir, id).map(|()| None),
                 Job::DeleteAll(replica) => {
                     self.files.remove(&ReplicaId(replica));
@@ -349,10 +354,6 @@ impl CheckpointThread {
     /// Returns the report for the host.
     fn take_chunk(&mut self, w: &CheckpointWrite) -> Result<Input, CheckpointError> {
         let CheckpointWrite { shard, replica, file, seq, .. } = *w;
-        if seq == 0 {
-            // Dropping an unfinished writer deletes its file.
-            self.files.remove(&replica);
-        }
         match self.meter.measure().fits_chunk(w.chunk.len() as u64).then(|| self.write(w)) {
             Some(Ok(true)) => return Ok(Input::CheckpointWritten { shard, replica, file, seq }),
             Some(Err(CheckpointError::Io { source, .. })) if space::is_no_room(&source) => {}
@@ -387,6 +388,30 @@ impl CheckpointThread {
 mod tests {
     use super::*;
     use crossbeam::channel::bounded;
+
+    #[test]
+    fn discarding_deletes_only_the_later_and_the_unfinished_files_of_its_replica() {
+        let dir = tempfile::tempdir().unwrap();
+        let write = |replica, index, last| {
+            let (shard, replica, chunk) = (crema_core::ShardId(0), ReplicaId(replica), "state".into());
+            CheckpointChange::Write(CheckpointWrite { shard, replica, file: index, index, seq: 0, chunk, last })
+        };
+        let ((jobs, queue), (inputs, reports)) = (unbounded(), crate::driver::input_channel());
+        let meter = Arc::new(SpaceMeter::new(dir.path().into(), || {}));
+        let worker =
+            CheckpointThread { dir: dir.path().into(), files: HashMap::new(), shared: Arc::default(), meter, inputs };
+        std::thread::spawn(move || worker.run(&queue));
+        let discard = CheckpointChange::Discard { replica: ReplicaId(1), after: 5 };
+        let before = [write(1, 3, true), write(1, 5, true), write(1, 7, true), write(2, 7, true), write(1, 9, false)];
+        before
+            .into_iter()
+            .chain([discard, write(3, 1, true)])
+            .for_each(|change| jobs.send(Job::Change(change)).unwrap());
+        assert_eq!(reports.iter().take(6).count(), 6);
+        let mut names = Vec::from_iter(dir.path().read_dir().unwrap().map(|file| file.unwrap().file_name()));
+        names.sort();
+        assert_eq!(names, ["1-3.ckpt", "1-5.ckpt", "2-7.ckpt", "3-1.ckpt"]);
+    }
 
     #[test]
     fn a_stuck_disk_stops_the_node_and_no_later_batch_becomes_durable() {

@@ -13,7 +13,7 @@ use super::raft_node::RaftNode;
 use super::state::AppliedState;
 use super::transfer::Point;
 use crate::disk_room::DiskRoom;
-use crate::effect::{CheckpointWrite, Effects, LogWrite};
+use crate::effect::{CheckpointChange, CheckpointWrite, Effects, LogWrite};
 use bytes::Bytes;
 use crema_core::log::snapshot::SnapshotStep;
 use crema_core::mutant::{Mutant, planted};
@@ -85,6 +85,19 @@ struct Files {
 impl Files {
     pub(super) fn has_work(&self) -> bool {
         self.checkpoint.as_ref().is_some_and(|c| !c.whole && c.made - c.written < WINDOW)
+    }
+
+    /// Returns its number.
+    fn begin_file(&mut self, replica: ReplicaId, out: &mut Effects) -> u64 {
+        self.discard_open_file(replica, out);
+        (self.files, self.has_open_file) = (self.files + 1, true);
+        self.files
+    }
+
+    fn discard_open_file(&mut self, replica: ReplicaId, out: &mut Effects) {
+        if std::mem::take(&mut self.has_open_file) {
+            out.checkpoints.push(CheckpointChange::Discard { replica, after: self.start });
+        }
     }
 
     fn remove_superseded(&mut self, out: &mut Effects) {
@@ -186,26 +199,22 @@ impl Disk {
         self.0.iter_mut().for_each(|disk| disk.is_wanted = disk.checkpoint.is_none());
     }
 
-    pub(super) fn next_file(&mut self) -> Option<u64> {
-        let disk = self.0.as_mut()?;
-        (disk.files, disk.has_open_file) = (disk.files + 1, true);
-        Some(disk.files)
+    /// For a snapshot that arrives. It takes the place of an earlier one, or of a running checkpoint.
+    pub(super) fn next_file(&mut self, raft: &RaftNode, state: &mut AppliedState, out: &mut Effects) -> Option<u64> {
+        self.stop_checkpoint(state);
+        Some(self.0.as_mut()?.begin_file(raft.id, out))
     }
 
-    /// Call this while no snapshot arrives. An empty file replaces one that will never be finished, to free its room.
+    /// Call this while no snapshot arrives, or waits for its installation.
     pub(super) fn drop_abandoned_file(&mut self, raft: &RaftNode, out: &mut Effects) {
-        let Some(disk) = self.0.as_mut().filter(|disk| disk.has_open_file && disk.checkpoint.is_none()) else { return };
-        (disk.files, disk.has_open_file) = (disk.files + 1, false);
-        let (shard, replica, file) = (raft.shard, raft.id, disk.files);
-        out.checkpoints.push(CheckpointWrite {
-            shard,
-            replica,
-            file,
-            index: 0,
-            seq: 0,
-            chunk: Bytes::new(),
-            last: false,
-        });
+        if let Some(disk) = self.0.as_mut().filter(|disk| disk.checkpoint.is_none()) {
+            disk.discard_open_file(raft.id, out);
+        }
+    }
+
+    /// Whether the node's disk is.
+    pub(super) fn is_full(&self) -> bool {
+        self.0.as_ref().is_some_and(|disk| disk.rule.room.is_full())
     }
 
     pub(super) fn has_work(&self) -> bool {
@@ -375,8 +384,7 @@ impl Disk {
         let Ok(term) = raft.raw.raft.raft_log.term(index) else { return };
         let Some((head, meta_rest)) = state.machine.begin_snapshot() else { return };
         tracing::debug!(shard = %raft.shard, index, "writing a checkpoint");
-        (disk.files, disk.has_open_file) = (disk.files + 1, true);
-        let (file, point) = (disk.files, Point { index, term, members: raft.members.clone() });
+        let (file, point) = (disk.begin_file(raft.id, out), Point { index, term, members: raft.members.clone() });
         if planted(Mutant::CutBeforeState) {
             out.host.writes.push(start_at(raft.shard, raft.id, point.clone()));
         }
@@ -443,7 +451,8 @@ impl Disk {
         c.bytes += chunk.len() as u64;
         let (file, index, seq) = (c.file, c.point.index, c.made);
         (c.made, c.whole) = (seq + 1, last);
-        out.checkpoints.push(CheckpointWrite { shard: raft.shard, replica: raft.id, file, index, seq, chunk, last });
+        let write = CheckpointWrite { shard: raft.shard, replica: raft.id, file, index, seq, chunk, last };
+        out.checkpoints.push(CheckpointChange::Write(write));
     }
 
     /// With the last piece, the whole file is durable.

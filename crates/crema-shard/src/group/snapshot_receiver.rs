@@ -9,7 +9,7 @@ use super::raft_node::{RaftNode, SNAPSHOT_LOG};
 use super::snapshot_sender::{ASK_VALID_FOR, NO_TRANSFER};
 use super::state::AppliedState;
 use super::transfer::{Incoming, Point};
-use crate::effect::{CheckpointWrite, Effects};
+use crate::effect::{CheckpointChange, CheckpointWrite, Effects};
 use crate::members::{ConfChangeKind, ConfStep, Member, Members};
 use crate::message::{Body, Chunk, ChunkAck, Envelope, Verdict};
 use crema_core::extras::splits::Splits;
@@ -247,7 +247,7 @@ impl SnapshotReceiver {
                 return Self::acknowledge(raft, sender, chunk.transfer, 0, Verdict::Gap, out);
             }
             self.drop_incoming();
-            let file = disk.next_file();
+            let file = disk.next_file(raft, state, out);
             self.incoming = Some(Incoming {
                 sender,
                 from: chunk.from,
@@ -259,8 +259,6 @@ impl SnapshotReceiver {
                 written: 0,
                 last_chunk: now,
             });
-            // One file at a time. This snapshot is newer than any checkpoint here.
-            disk.stop_checkpoint(state);
         }
         let Some(incoming) = self.incoming.as_mut() else { return };
         let mut verdict = Verdict::Going;
@@ -277,7 +275,8 @@ impl SnapshotReceiver {
                             // Acknowledged when it is written.
                             let (shard, replica, seq, last) = (raft.shard, raft.id, chunk.seq, chunk.last);
                             let chunk = chunk.data.clone();
-                            out.checkpoints.push(CheckpointWrite { shard, replica, file, index, seq, chunk, last });
+                            let write = CheckpointWrite { shard, replica, file, index, seq, chunk, last };
+                            out.checkpoints.push(CheckpointChange::Write(write));
                             return;
                         }
                     }
@@ -309,8 +308,9 @@ impl SnapshotReceiver {
     }
 
     pub(super) fn expire(&mut self, raft: &RaftNode, state: &AppliedState, disk: &Disk, now: MonoTime) {
-        let blocks_checkpoint = !state.has_no_state() && disk.owes_checkpoint();
-        let patience = if blocks_checkpoint { DROP_AFTER / 10 } else { DROP_AFTER };
+        // Its file blocks a checkpoint. On a full disk, it also keeps the next snapshot away.
+        let is_in_the_way = !state.has_no_state() && (disk.owes_checkpoint() || disk.is_full());
+        let patience = if is_in_the_way { DROP_AFTER / 10 } else { DROP_AFTER };
         if !Self::accepted_snapshot(raft) && self.incoming.is_some_and(|i| now.since(i.last_chunk) >= patience) {
             self.drop_incoming();
         }
@@ -444,9 +444,9 @@ impl SnapshotReceiver {
         let committed = raft.raw.raft.raft_log.committed;
         // If the state is missing, `take_requested` needs it.
         let unused = raft.raw.snap().is_none() && !matches!(state.machine, Machine::Missing(_));
-        if unused && self.prepared.as_ref().is_some_and(|p| p.point.index <= committed) {
-            self.prepared = None;
-            self.incoming = None;
+        // Also an incomplete one: a group that falls asleep would keep it for ever.
+        if unused && self.incoming.is_some_and(|incoming| incoming.index <= committed) {
+            (self.incoming, self.restoring, self.prepared) = (None, None, None);
         }
     }
 

@@ -284,14 +284,13 @@ impl Disk {
         if self.dropped.get(&w.replica) == Some(&w.file) {
             return Written::Dead;
         }
-        self.files.retain(|replica, (file, _)| *replica != w.replica || *file == w.file);
         if self.space().is_some_and(|space| !space.fits_chunk(w.chunk.len() as u64)) {
             self.files.remove(&w.replica);
             self.dropped.insert(w.replica, w.file);
             return Written::Dropped;
         }
         let file = self.files.entry(w.replica).or_insert((w.file, Vec::new()));
-        assert_eq!(file.1.len(), w.seq as usize, "chunks arrive in order");
+        assert_eq!((file.0, file.1.len()), (w.file, w.seq as usize), "chunks arrive in order, for one file at a time");
         file.1.push(w.chunk);
         if w.last {
             let (_, chunks) = self.files.remove(&w.replica).expect("just there");
@@ -301,6 +300,18 @@ impl Disk {
             self.rot.take_if(|r| new(r));
         }
         Written::Fine
+    }
+
+    pub(super) fn discard_states(&mut self, replica: ReplicaId, after: u64) {
+        if !self.states_failed {
+            self.files.remove(&replica);
+            self.states.retain(|(of, index), _| *of != replica || *index <= after);
+        }
+    }
+
+    pub(super) fn unnamed_states(&self) -> Vec<(ReplicaId, u64)> {
+        let named = |replica: &ReplicaId| Some(self.logs.get(replica)?.record()?.point()?.index);
+        self.states.keys().copied().filter(|(replica, index)| named(replica) != Some(*index)).collect()
     }
 
     pub(super) fn crash(&mut self, rng: &mut Rng) {
@@ -419,6 +430,9 @@ impl Disk {
                 }
             }
             _ => {}
+        }
+        for file in self.unnamed_states() {
+            self.states.remove(&file);
         }
         let mut found = Found { end_lost: rot == Some(Rot::End), ..Found::default() };
         for (id, log) in &self.logs {

@@ -9,7 +9,7 @@
 //! The parent of a killed process reports its end, unless the whole machine died.
 
 use crate::{
-    Account, Channel, CheckpointWrite, ClientMemory, ClientRequest, ClientResult, ConnId, Delivery, Effects, Grant,
+    Account, Channel, CheckpointChange, ClientMemory, ClientRequest, ClientResult, ConnId, Delivery, Effects, Grant,
     Host, Input as HostInput, JobId, LeaderHint, RecoverResult, TaskId, Token, VoterResult,
 };
 use bytes::Bytes;
@@ -37,8 +37,8 @@ mod state;
 pub mod trace;
 
 pub use clients::key_ref;
+use disk::Disk;
 pub use disk::{DISK_SIZE, Damage, DiskError};
-use disk::{Disk, Written};
 use ledger::Ledger;
 pub use observer::{LiveNode, Observer, Stepped, raft_body};
 pub use options::{Block, Conditions, Options};
@@ -106,10 +106,10 @@ enum Event {
         process: u64,
         number: u64,
     },
-    CheckpointWritten {
+    Checkpoint {
         node: NodeId,
         process: u64,
-        write: CheckpointWrite,
+        change: CheckpointChange,
     },
     Task {
         node: NodeId,
@@ -458,18 +458,7 @@ impl World {
                     self.input(node, HostInput::Persisted(number));
                 }
             }
-            Event::CheckpointWritten { node, process, write } => {
-                let n = self.nodes.get_mut(&node).expect("nodes stay");
-                if n.process == process && n.host.is_some() {
-                    let CheckpointWrite { shard, replica, file, seq, .. } = write;
-                    match n.disk.as_mut().map_or(Written::Fine, |disk| disk.write_state(write)) {
-                        Written::Fine => self.input(node, HostInput::CheckpointWritten { shard, replica, file, seq }),
-                        Written::Failed(error) => self.disk_failed(node, error, "a checkpoint"),
-                        Written::Dropped => self.input(node, HostInput::CheckpointDropped { shard, replica, file }),
-                        Written::Dead => {}
-                    }
-                }
-            }
+            Event::Checkpoint { node, process, change } => self.change_checkpoint(node, process, change),
             Event::Task { node, process, id, runner } => self.run_task(node, process, id, &runner),
             Event::Job { node, process, id, run } => self.run_job(node, process, id, run),
             Event::Dial { from, to, process } => self.dial(from, to, process),

@@ -1,8 +1,10 @@
 //! Starts, kills and pauses nodes, and breaks their disks.
 
-use super::disk::{Damage, Disk, DiskError, Found};
+use super::disk::{Damage, Disk, DiskError, Found, Written};
 use super::{Event, MS, SimNode, US, World};
-use crate::{ConnId, Host, HostConfig, Input as HostInput, NodeAddrs, ReadMode, Timing, Token};
+use crate::{
+    CheckpointChange, CheckpointWrite, ConnId, Host, HostConfig, Input as HostInput, NodeAddrs, ReadMode, Timing, Token,
+};
 use crema_core::{ClusterUuid, Incarnation, NodeId, Process, ShardId};
 use std::collections::BTreeSet;
 
@@ -13,6 +15,8 @@ pub struct DiskState {
     pub is_failing: bool,
     /// Of the node's files.
     pub used_bytes: u64,
+    /// Complete checkpoints that no record names.
+    pub unnamed_files: usize,
 }
 
 /// See [`World::copy_disk`].
@@ -246,7 +250,27 @@ impl World {
     /// `None` without a disk.
     pub fn disk_state(&self, id: NodeId) -> Option<DiskState> {
         let disk = self.nodes[&id].disk.as_ref()?;
-        Some(DiskState { is_failing: disk.is_failing(), used_bytes: disk.used_bytes() })
+        Some(DiskState {
+            is_failing: disk.is_failing(),
+            used_bytes: disk.used_bytes(),
+            unnamed_files: disk.unnamed_states().len(),
+        })
+    }
+
+    pub(super) fn change_checkpoint(&mut self, node: NodeId, process: u64, change: CheckpointChange) {
+        let running = self.nodes.get_mut(&node).filter(|n| n.process == process && n.host.is_some());
+        let Some(disk) = running.and_then(|n| n.disk.as_mut()) else { return };
+        let write = match change {
+            CheckpointChange::Write(write) => write,
+            CheckpointChange::Discard { replica, after } => return disk.discard_states(replica, after),
+        };
+        let CheckpointWrite { shard, replica, file, seq, .. } = write;
+        match disk.write_state(write) {
+            Written::Fine => self.input(node, HostInput::CheckpointWritten { shard, replica, file, seq }),
+            Written::Failed(error) => self.disk_failed(node, error, "a checkpoint"),
+            Written::Dropped => self.input(node, HostInput::CheckpointDropped { shard, replica, file }),
+            Written::Dead => {}
+        }
     }
 
     /// The shell exits after a failed write. Until then nothing more becomes durable.

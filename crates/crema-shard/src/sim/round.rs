@@ -194,13 +194,13 @@ impl World {
                 self.at(durable, Event::Persisted { node: id, process, number });
             }
         }
-        for write in effects.checkpoints.drain(..) {
+        for change in effects.checkpoints.drain(..) {
             let slower = self.conditions.slow_checkpoints.filter(|(node, _)| *node == id).map_or(0, |(_, more)| more);
             let pause = slower + self.rng.range(10 * US, 5 * MS);
             let n = self.nodes.get_mut(&id).expect("nodes stay");
             n.last_state = n.last_state.max(self.now + pause);
             let (at, process) = (n.last_state, n.process);
-            self.at(at, Event::CheckpointWritten { node: id, process, write });
+            self.at(at, Event::Checkpoint { node: id, process, change });
         }
         effects.jobs.drain(..).for_each(|(job_id, job)| self.start_job(id, job_id, job));
         effects.tasks.drain(..).for_each(|(task_id, runner)| self.start_task(id, task_id, runner));

@@ -166,3 +166,26 @@ fn a_repeated_write_that_has_committed_is_not_refused() {
         reply == ":4"
     });
 }
+
+#[test]
+fn a_whole_snapshot_that_is_never_installed_frees_its_room() {
+    for seed in seeds(1..4) {
+        let options = Options { seed, durable: 1_000, max_log_bytes: 8_000, chunk_bytes: 4_096, ..Options::default() };
+        let mut s = Scenario::with_options(options, |_| {});
+        let leader = s.leader();
+        let [behind, other] = s.others(leader);
+        s.world.isolate(behind);
+        (0..40).for_each(|key| assert_eq!(store(&mut s, leader, key), "+OK"));
+        leave_free(&mut s, &[behind], 60_000);
+        s.world.heal_cuts();
+        let unnamed = |w: &World| w.disk_state(behind).unwrap().unnamed_files;
+        s.wait(10_000, "the whole snapshot", |w| unnamed(w) > 0 && used_bytes(w, behind) > 40_000);
+        s.world.isolate(behind);
+        s.run(1_000);
+        assert!(unnamed(&s.world) > 0 && room(&s.world, behind).is_full(), "seed {seed}");
+        s.wait(8_000, "room", |w| unnamed(w) == 0 && !room(w, behind).is_full());
+        s.world.heal_cuts();
+        assert_eq!(s.reply_to(other, "strlen key39"), ":1000");
+        expect_after_healing(&mut s, "strlen key39", ":1000");
+    }
+}

@@ -190,3 +190,15 @@ fn a_state_stays_after_the_log_has_passed_the_snapshot() {
     take_without_room(&mut r, &chunks[1..2], false);
     assert!(!r.state.lacks_state());
 }
+
+#[test]
+fn an_incomplete_snapshot_goes_when_the_log_has_committed_its_entry() {
+    let mut r = voter(2);
+    snapshot_chunks()[..2].iter().for_each(|chunk| _ = take(&mut r, chunk));
+    append(&mut r, 5);
+    for committed in [4, 5] {
+        r.raft.commit_to(LogIndex(committed));
+        hear_quorum(&mut r, 0);
+        assert_eq!(r.receiver.progress().is_some(), committed == 4);
+    }
+}
