@@ -5,8 +5,11 @@
 //! Leases use CLOCK_BOOTTIME, which keeps running during suspend: afterwards, a lease must have expired. The wall clock
 //! only determines log time.
 
-use crema_core::{MonoTime, Now, WallTime};
+#[cfg(feature = "sim")]
+use crema_core::WallTime;
+use crema_core::{MonoTime, Now};
 use rustix::time::{ClockId, Timespec, clock_gettime};
+use std::sync::LazyLock;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 #[cfg(any(target_os = "linux", target_os = "android"))]
@@ -14,6 +17,15 @@ const MONOTONIC: ClockId = ClockId::Boottime;
 /// May stop during suspend, depending on the system.
 #[cfg(not(any(target_os = "linux", target_os = "android")))]
 const MONOTONIC: ClockId = ClockId::Monotonic;
+
+/// With it, the milliseconds of the monotonic clock begin just after those of the wall clock, until that one is set.
+static PHASE_NANOS: LazyLock<u64> = LazyLock::new(|| {
+    /// Some wall clocks have only microseconds.
+    const MARGIN_NANOS: i64 = 2_000;
+    // A delay between the two readings makes the lead too small.
+    let lead = (0..3).map(|_| wall_nanos() as i64 - boot_nanos() as i64).fold(i64::MIN, i64::max);
+    (lead - MARGIN_NANOS).rem_euclid(1_000_000) as u64
+});
 
 /// A wall clock before 1970 counts as 1970.
 pub fn now() -> Now {
@@ -28,8 +40,11 @@ pub fn now() -> Now {
             wall: WallTime(wall.0 + began.elapsed().as_millis() as u64),
         };
     }
-    let wall = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |d| d.as_millis() as u64);
-    Now { mono: mono(), wall: WallTime(wall) }
+    Now::in_phase(mono(), wall_nanos())
+}
+
+fn wall_nanos() -> u64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |d| d.as_nanos() as u64)
 }
 
 /// The wall clock in microseconds, for TIME.
@@ -37,7 +52,7 @@ pub(crate) fn wall_micros() -> u64 {
     if is_simulated() {
         return now().wall.0 * 1000;
     }
-    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |d| d.as_micros() as u64)
+    wall_nanos() / 1000
 }
 
 /// The monotonic clock.
@@ -49,9 +64,13 @@ pub fn mono() -> MonoTime {
     if is_simulated() {
         return now().mono;
     }
+    MonoTime(*PHASE_NANOS + boot_nanos())
+}
+
+fn boot_nanos() -> u64 {
     let Timespec { tv_sec, tv_nsec } = clock_gettime(MONOTONIC);
     // Both values count from boot, so they are not negative.
-    MonoTime((tv_sec as u64).saturating_mul(1_000_000_000).saturating_add(tv_nsec as u64))
+    (tv_sec as u64).saturating_mul(1_000_000_000).saturating_add(tv_nsec as u64)
 }
 
 #[cfg(feature = "sim")]

@@ -50,6 +50,19 @@ pub struct Now {
     pub wall: WallTime,
 }
 
+impl Now {
+    /// Takes the wall clock in nanoseconds. The wall time changes together with the millisecond of `mono`, so their
+    /// difference is steady. It is never ahead of the wall clock.
+    pub fn in_phase(mono: MonoTime, wall_nanos: u64) -> Now {
+        Now { mono, wall: WallTime(wall_nanos.saturating_sub(mono.0 % NANOS_PER_MILLI) / NANOS_PER_MILLI) }
+    }
+
+    /// Wall time less this log time, in milliseconds.
+    pub fn wall_offset(self, stamp: LogTime) -> i64 {
+        self.wall.0 as i64 - stamp.0 as i64
+    }
+}
+
 /// Whether a key with this expiry (0 for never) is gone at `now`, both in log time.
 ///
 /// As in Redis, the key exists through the millisecond of its expiry. Otherwise it could expire up to 1 ms early,
@@ -97,6 +110,11 @@ impl LogClock {
     /// A clock that is so much earlier.
     pub fn less(self, time: Duration) -> LogClock {
         LogClock { ahead: self.ahead.saturating_sub(signed(time.as_nanos() as u64)) }
+    }
+
+    /// A clock that is less than 1 ms earlier, and changes together with the wall time of [`Now::in_phase`].
+    pub fn in_phase(self) -> LogClock {
+        LogClock { ahead: self.ahead.saturating_sub(self.ahead.rem_euclid(NANOS_PER_MILLI as i64)) }
     }
 
     pub(crate) fn to_bits(self) -> i64 {

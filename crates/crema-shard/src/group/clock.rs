@@ -60,6 +60,14 @@ impl GroupClock {
         self.clock = self.clock.less(self.clock.lead_over(other).min(most));
     }
 
+    /// For a leader. It stands still until its milliseconds begin with those of the wall time. Then a time of day needs no
+    /// rounding.
+    pub(super) fn wait_for_phase(&mut self, now: Now) {
+        if self.clock != self.clock.in_phase() {
+            self.wait_for(self.clock.in_phase(), Duration::MAX, now);
+        }
+    }
+
     /// What makes the times of `other` ours, rounded up so that no lifetime ends early. 0 if a merge can wait for the
     /// difference instead, or if a clock does not know its time.
     pub(crate) fn shift_of(&self, other: &GroupClock) -> i64 {
@@ -127,6 +135,25 @@ mod tests {
 
     fn at(ms: u64) -> Now {
         Now { mono: MonoTime(ms * 1_000_000), wall: WallTime(0) }
+    }
+
+    #[test]
+    fn a_time_of_day_is_neither_rounded_up_nor_reached_early() {
+        for (began_us, wall_lead_us) in [(0, 0), (1, 0), (999, 0), (300, 400), (700, 999)] {
+            let wall_us = |us: u64| 9_000_000 + wall_lead_us + us;
+            let at = |us: u64| Now::in_phase(MonoTime(us * 1_000), wall_us(us) * 1_000);
+            let mut c = GroupClock::new(LogTime(500), at(began_us));
+            let unaligned = c;
+            c.wait_for_phase(at(began_us));
+            assert_eq!(c.estimate(at(began_us)), LogTime(500));
+            let offset = at(2_000).wall_offset(c.estimate(at(2_000)));
+            for us in 2_000..5_000 {
+                let stamp = c.estimate(at(us));
+                assert_eq!(at(us).wall_offset(stamp), offset);
+                assert!(stamp <= unaligned.estimate(at(us)) && at(us).wall.0 <= wall_us(us) / 1_000);
+                assert!(wall_lead_us > 0 || at(us).wall.0 == wall_us(us) / 1_000);
+            }
+        }
     }
 
     #[test]

@@ -92,7 +92,6 @@ fn plain_commands(entry: &Entry) -> Option<usize> {
 pub(super) struct Outline {
     pub(super) applied: LogIndex,
     pub(super) log_time: LogTime,
-    pub(super) wall_offset: i64,
     pub(super) splits: u32,
     pub(super) published: Arc<Published>,
 }
@@ -121,7 +120,6 @@ impl Loan {
         let outline = Outline {
             applied: machine.applied(),
             log_time: machine.log_time(),
-            wall_offset: machine.wall_offset(),
             splits: machine.splits().count(),
             published: machine.published().clone(),
         };

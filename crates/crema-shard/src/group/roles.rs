@@ -266,6 +266,8 @@ impl Group {
         sender.tick(raft, state, may.snapshot, now);
         match &mut self.leading {
             Some(leading) => {
+                // A merge can have moved it.
+                state.clock.wait_for_phase(now);
                 leading.pacing.tick();
                 leading.retention.follow_members(raft, present, now.mono);
                 leading.retention.truncate(raft, state, sender.needs_log_after(raft), now.mono);
@@ -354,6 +356,7 @@ impl Group {
         if self.state.clock.is_away() {
             self.state.clock.lead_after_absence(self.state.wall_clock(&self.raft, now));
         }
+        self.state.clock.wait_for_phase(now);
         self.counts.elections += 1;
         self.grants = Default::default();
         let leading = self.leading.insert(LeaderState::default());

@@ -168,15 +168,6 @@ impl AppliedState {
         self.clock.at_least(self.applied_time(), now);
     }
 
-    /// Wall time less log time. Both are rounded down, so their difference changes by 1 ms all the time. The smaller one
-    /// stays: keys expire no earlier, and EXPIRETIME returns what EXPIREAT has set.
-    pub(crate) fn wall_offset(&self, stamp: LogTime, now: Now) -> i64 {
-        let present = now.wall.0 as i64 - stamp.0 as i64;
-        let lent = self.outline().map(|outline| outline.wall_offset);
-        let last = lent.or_else(|| self.machine.data().map(StateMachine::wall_offset));
-        last.filter(|last| present == last + 1).unwrap_or(present)
-    }
-
     /// For a vote. 0 if unknown.
     pub(super) fn time_by_wall_clock(&self, raft: &RaftNode, now: Now) -> u64 {
         self.wall_clock(raft, now).estimate(now).max(self.applied_time()).0

@@ -148,8 +148,7 @@ impl Leader {
             ),
             group.stamp(now),
         );
-        let (writes, wall_offset, reserve) =
-            (requests.len(), group.state().wall_offset(stamp, now), self.memory.reserve(group));
+        let (writes, wall_offset, reserve) = (requests.len(), now.wall_offset(stamp), self.memory.reserve(group));
         let commands = earlier.as_ref().map(|earlier| earlier.requests.iter().map(|(_, numbers)| numbers).sum());
         let job = match earlier {
             Some(earlier) => Job::after(earlier, machine, (stamp, wall_offset), requests, reserve),

@@ -61,7 +61,7 @@ impl Leader {
             return;
         }
         let stamp = group.stamp(now);
-        let wall_offset = group.state().wall_offset(stamp, now);
+        let wall_offset = now.wall_offset(stamp);
         let mut entries = Vec::new();
         let mut batch = EntryBuilder::new(stamp, wall_offset);
         let bytes: usize = queue.iter().filter_map(Queued::write).map(|write| write.ops.len()).sum();

@@ -14,7 +14,7 @@ use crate::{
 };
 use bytes::Bytes;
 use crema_core::script_job::{Job, JobResult, Shards, WithoutScripts};
-use crema_core::{ClusterUuid, Incarnation, MonoTime, NodeId, Now, Process, ShardId, SlotRange, Term, WallTime};
+use crema_core::{ClusterUuid, Incarnation, MonoTime, NodeId, Now, Process, ShardId, SlotRange, Term};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap, VecDeque};
 use std::sync::Arc;
@@ -186,8 +186,8 @@ struct Clock {
 impl Clock {
     fn now(&self, at: u64) -> Now {
         let run = (i128::from(at) * (1_000_000 + i128::from(self.ppm)) / 1_000_000) as u64;
-        let wall = (WALL_BEGIN + at / MS).saturating_add_signed(self.wall_jump_ms);
-        Now { mono: MonoTime(self.offset + run), wall: WallTime(wall) }
+        let wall = WALL_BEGIN.saturating_add_signed(self.wall_jump_ms).saturating_mul(MS).saturating_add(at);
+        Now::in_phase(MonoTime(self.offset + run), wall)
     }
     fn when(&self, due: MonoTime) -> u64 {
         let run = due.0.saturating_sub(self.offset);

@@ -429,7 +429,7 @@ impl Participant {
             }
         };
         let (stamp, position, range) = (group.stamp(now), machine.position(), machine.table().range());
-        let (wall_offset, used, limits) = (group.state().wall_offset(stamp, now), machine.used(), machine.limits());
+        let (wall_offset, used, limits) = (now.wall_offset(stamp), machine.used(), machine.limits());
         let locked = LockedShard {
             position,
             range,
@@ -499,7 +499,7 @@ impl Participant {
         let (stamp, wall_offset) = match self.locked_by(job) {
             Some(locked) if locked.position == at && self.is_next(group, job) => (locked.stamp, locked.wall_offset),
             _ if planted(Mutant::PrepareIgnoresIndex) && self.open_job(group).is_none() && !leader.has_job() => {
-                (group.stamp(now), group.state().wall_offset(group.stamp(now), now))
+                (group.stamp(now), now.wall_offset(group.stamp(now)))
             }
             _ => return Some(TxnReport::Failed),
         };
