@@ -92,6 +92,11 @@ use messages::*;
 use operations::operations;
 
 const SHARD: ShardId = ShardId(3);
+const AUTHOR: crema_core::extras::author::Author = crema_core::extras::author::Author {
+    coordinator: Some(crema_core::ShardId(3)),
+    session: crema_core::SessionId(300),
+    seq: crema_core::Seq(301),
+};
 const POSITION: Position = Position { epoch: Epoch(4), index: LogIndex(300) };
 const TAG: SessionTag = SessionTag { session: SessionId(300), seq: Seq(7), low: Seq(5) };
 const INCARNATION: Incarnation = Incarnation(0x0123_4567_89ab_cdef_0123_4567_89ab_cdef);
@@ -510,7 +515,7 @@ fn examples() -> Examples {
     let changes_of = kinds.iter().map(|(_, kind)| Change { kind: *kind, key: b"key" }).collect();
     all.add(
         "changes",
-        [("every kind", ChangeBatch { next: POSITION, missed: true, changes: changes_of })],
+        [("every kind", ChangeBatch { changes: changes_of, ..ChangeBatch::empty(POSITION, true) })],
         ChangeBatch::encode,
         |bytes| Ok(ChangeBatch::decode(bytes)?.encode()),
     );
@@ -518,10 +523,16 @@ fn examples() -> Examples {
     let event = |code: u8| Some(postcard::take_from_bytes::<Event>(&[code]).ok()?.0);
     let events = (0..).map_while(event).map(|event| KeyEvent { db: 3, event, key: b"key" });
     let (of_cross_shard_jobs, others) = events.partition(|event| event.event as u8 >= Event::Prepared as u8);
-    let events = |changes| EventBatch { next: POSITION, missed: true, changes };
+    let events = |changes| EventBatch { changes, ..EventBatch::empty(POSITION, true) };
+    let set = KeyEvent { db: 3, event: Event::Set, key: b"key" };
+    let with_author = EventBatch { authors: vec![(0, Some(AUTHOR)), (1, None)], ..events(vec![set; 2]) };
     all.add(
         "events",
-        [("every kind", events(others)), ("of wide jobs", events(of_cross_shard_jobs))],
+        [
+            ("every kind", events(others)),
+            ("of wide jobs", events(of_cross_shard_jobs)),
+            ("with an author", with_author),
+        ],
         EventBatch::encode,
         |bytes| Ok(EventBatch::decode(bytes)?.encode()),
     );

@@ -166,6 +166,10 @@ pub(super) fn operations() -> Vec<(String, Op<'static>)> {
     add("AndUnchanged".to_owned(), watch::AndUnchanged(condition).into());
     let time = crema_core::extras::script_clock::ScriptClock(1 << 50);
     add("UseTime".to_owned(), script::UseTime { slot: Slot(300), time }.into());
+    add(
+        "SetAuthor".to_owned(),
+        crema_core::operation::change_feed::SetAuthor { slot: Slot(300), author: super::AUTHOR }.into(),
+    );
     add("Message".to_owned(), crema_core::operation::message::Message { slot: Slot(300), request: b"news" }.into());
     let visible = List::Bytes(b"\x01\0\0\0*");
     add("AllKeys".to_owned(), crema_core::operation::keyspace::AllKeys { db: 3, pattern: b"k*", visible }.into());

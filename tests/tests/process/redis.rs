@@ -1,6 +1,6 @@
 //! Replies are those of Redis.
 
-use crate::shown;
+use crate::{dialogue, shown, until_reply_has};
 use crema_core::command::table;
 use crema_tests::compare::{Comparison, NO_MODEL, Redis, compare};
 use crema_tests::process::cluster::Cluster;
@@ -236,4 +236,42 @@ fn a_script_in_use_outlasts_generated_ones_and_one_that_does_not_compile_does_no
         client.words(&["SCRIPT", "EXISTS", &broken, &evaluated]).unwrap(),
         Value::Array([0, 1].map(Value::Int).into())
     );
+}
+
+#[test]
+fn noloop_hides_the_writes_of_a_pipeline_and_keeps_its_reads_tracked() {
+    let _turn = turn().unwrap();
+    let cluster = Cluster::ready(1, 4).unwrap();
+    let [mut writer, mut listener, mut other] = [(); 3].map(|()| super::client(&cluster, 1));
+    let id = shown(&listener.call("CLIENT ID").unwrap());
+    listener.call("SUBSCRIBE __redis__:invalidate").unwrap();
+    dialogue(&mut writer, &format!("CLIENT TRACKING ON REDIRECT {id} NOLOOP -> OK"));
+    // A stalled node invalidates all keys.
+    crate::eventually("only the write of the other client", crate::REPLY, || {
+        writer.send(b"MGET a b c\r\nSET a 1\r\nINCR a\r\nMSET b 1 c 2\r\nGET c\r\n").unwrap();
+        (0..5).for_each(|_| _ = writer.read().unwrap());
+        dialogue(&mut other, "SET c 3 -> OK");
+        listener.send(b"PING\r\n").unwrap();
+        let messages = std::iter::repeat_with(|| shown(&listener.read().unwrap()));
+        let messages = Vec::from_iter(messages.take_while(|text| !text.contains("pong")));
+        let is_right = messages == ["[message __redis__:invalidate [c]]"];
+        is_right.then_some(()).ok_or_else(|| crate::Failure::new(messages.join(" ")))
+    })
+    .unwrap();
+}
+
+#[test]
+fn a_lifetime_until_a_time_of_day_is_never_reported_as_longer() {
+    let _turn = turn().unwrap();
+    let cluster = Cluster::ready(1, 4).unwrap();
+    let mut client = super::client(&cluster, 1);
+    let script = "local t = redis.call('time') local at = t[1] * 1000 + math.floor(t[2] / 1000) + 60000 \
+                  redis.call('set', KEYS[1], 1, 'pxat', at) return {redis.call('pttl', KEYS[1]), at}";
+    for key in (0..300).map(|number| format!("key{number}")) {
+        let before = std::time::UNIX_EPOCH.elapsed().unwrap().as_millis() as i64;
+        let Value::Array(reply) = client.words(&["EVAL", script, "1", &key]).unwrap() else { panic!("no array") };
+        let after = std::time::UNIX_EPOCH.elapsed().unwrap().as_millis() as i64;
+        let [Value::Int(left), Value::Int(at)] = reply[..] else { panic!("{reply:?}") };
+        assert!((at - after..=at - before).contains(&left), "{left} ms until {at}, between {before} and {after}");
+    }
 }

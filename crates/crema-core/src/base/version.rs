@@ -114,6 +114,8 @@ pub const REDIS_8_10_VERSION: u32 = 17;
 pub const FULL_DISK_VERSION: u32 = 17;
 /// The first one in which leaders count the copies of their entries, and the table can have `min-replicas-to-write`.
 pub const COPIES_VERSION: u32 = 17;
+/// The first version in which trackers learn the authors of changes.
+pub const AUTHOR_VERSION: u32 = 17;
 
 /// For the tables of operations and commands, which do not compile with another number.
 pub(crate) const fn known(version: u32) -> u32 {

@@ -3,6 +3,7 @@
 //! The list is not part of the replicated state: no digest covers it. But snapshots have it. A replica
 //! records only while [`crate::operation::change_feed::Watch`] asks for it, and says when changes are missing.
 
+use super::author::Author;
 use super::part::{ItemKind, Part, Saved};
 use crate::error::CodecError;
 use crate::extras::trackers::Trackers;
@@ -29,6 +30,8 @@ const CHANGE_BYTES: usize = 64;
 /// Most bytes of a batch without changes, and of a change without its key.
 const BATCH_HEAD_BYTES: usize = 32;
 const CHANGE_HEAD_BYTES: usize = 4;
+/// The same for an element of [`Batch::authors`].
+const AUTHOR_BYTES: usize = 32;
 /// A watcher that has skipped this many changes of other keys gets a new position.
 const MAX_SKIPPED: usize = 256;
 /// The changes of an absorbed shard stay for so many milliseconds, and those of at most so many shards.
@@ -278,6 +281,21 @@ pub struct Batch<T> {
     pub missed: bool,
     /// The changes, in order.
     pub changes: Vec<T>,
+    /// The author of the changes from each of these positions on. Unless it is empty, it follows the encoded batch.
+    #[serde(skip)]
+    pub authors: Vec<(usize, Option<Author>)>,
+}
+
+impl<T> Batch<T> {
+    /// Without changes.
+    pub fn empty(next: Position, missed: bool) -> Self {
+        Batch { next, missed, changes: Vec::new(), authors: Vec::new() }
+    }
+
+    /// Of the change at this position.
+    pub fn author(&self, position: usize) -> Option<Author> {
+        self.authors[..self.authors.partition_point(|(from, _)| *from <= position)].last()?.1
+    }
 }
 
 /// Changes of keys with a prefix.
@@ -290,6 +308,9 @@ impl<'a, T: Serialize + Deserialize<'a>> Batch<T> {
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::new();
         put(&mut out, self);
+        if !self.authors.is_empty() {
+            put(&mut out, &self.authors);
+        }
         out
     }
 
@@ -298,7 +319,10 @@ impl<'a, T: Serialize + Deserialize<'a>> Batch<T> {
     /// # Errors
     /// The bytes are malformed.
     pub fn decode(mut bytes: &'a [u8]) -> Result<Self, CodecError> {
-        let batch = take(&mut bytes)?;
+        let mut batch: Self = take(&mut bytes)?;
+        if bytes.first().is_some_and(|authors| *authors > 0) {
+            batch.authors = take(&mut bytes)?;
+        }
         if bytes.is_empty() { Ok(batch) } else { Err(CodecError::Malformed) }
     }
 }
@@ -310,6 +334,8 @@ pub(crate) struct Recorded {
     db: u8,
     event: Event,
     key: Box<[u8]>,
+    /// Snapshots do not have it.
+    author: Option<Author>,
 }
 
 impl Recorded {
@@ -334,6 +360,8 @@ pub(crate) struct Changes {
     /// The entry that is being applied.
     at: LogIndex,
     now: LogTime,
+    /// Of the next changes.
+    author: Option<Author>,
     /// Until this log time, the age of a change does not count.
     kept_until: u64,
     /// Snapshots say that it records.
@@ -368,7 +396,7 @@ impl Changes {
         if self.recording() {
             self.trim(now);
         }
-        (self.at, self.now, self.memory) = (at, now, memory);
+        (self.at, self.now, self.memory, self.author) = (at, now, memory, None);
         self.is_saved = version.saves_recording();
         if self.absorbed.front().is_some_and(|oldest| oldest.kept_until < now.0) {
             self.absorbed.pop_front();
@@ -457,9 +485,15 @@ impl Changes {
     }
 
     #[inline]
+    pub(crate) fn set_author(&mut self, author: Option<Author>) {
+        self.author = author;
+    }
+
+    #[inline]
     pub(crate) fn record(&mut self, db: u8, event: Event, key: &[u8]) {
         if self.recording() {
-            self.push(Recorded { at: self.at, time: self.now, db, event, key: key.into() });
+            let author = self.author.filter(|_| !matches!(event, Event::Expired | Event::Hexpired | Event::Evicted));
+            self.push(Recorded { at: self.at, time: self.now, db, event, key: key.into(), author });
         }
     }
 
@@ -502,11 +536,11 @@ impl Changes {
         &'s self,
         after: Position,
         present: Position,
-        room: usize,
+        (room, with_authors): (usize, bool),
         choose: impl Fn(&'s Recorded) -> Option<T>,
     ) -> Batch<T> {
         if !self.reaches(after, present) {
-            return Batch { next: present, missed: true, changes: Vec::new() };
+            return Batch::empty(present, true);
         }
         debug_assert!(self.last() <= Some(present.index), "the reader would get the changes of an open entry twice");
         let before_merge = self.merges.iter().map(|merge| LogIndex(merge.0 - 1)).find(|before| *before > after.index);
@@ -514,6 +548,7 @@ impl Changes {
         let (mut changes, mut bytes, mut next) = (Vec::new(), BATCH_HEAD_BYTES, Position { index: end, ..present });
         // The entry of the last change, and how many changes belong to earlier entries.
         let (mut entry, mut earlier) = (after.index, 0);
+        let (mut authors, mut author) = (Vec::new(), None);
         let [first, last] = [after.index, end].map(|index| self.list.partition_point(|c| c.at <= index));
         for change in self.list.range(first..last) {
             if change.at != entry {
@@ -524,18 +559,23 @@ impl Changes {
                 earlier = changes.len();
             }
             if let Some(chosen) = choose(change) {
+                if with_authors && std::mem::replace(&mut author, change.author) != change.author {
+                    authors.push((changes.len(), author));
+                    bytes += AUTHOR_BYTES;
+                }
                 changes.push(chosen);
                 bytes += change.key.len() + CHANGE_HEAD_BYTES;
                 if bytes > room && earlier > 0 {
                     // A part of an entry's changes would look complete.
                     changes.truncate(earlier);
+                    authors.retain(|(from, _)| *from < earlier);
                     next.index = LogIndex(change.at.0 - 1);
                     break;
                 }
             }
             entry = change.at;
         }
-        Batch { next, missed: false, changes }
+        Batch { next, missed: false, changes, authors }
     }
 
     /// Whether an entry after `after` has changed a key that begins with `prefix`.
@@ -586,7 +626,7 @@ impl Part for Changes {
                 return None;
             }
             self.at = at;
-            self.list.push_back(Recorded { at, time, db, event, key: key.into() });
+            self.list.push_back(Recorded { at, time, db, event, key: key.into(), author: None });
         }
         Some(())
     }

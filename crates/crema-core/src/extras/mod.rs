@@ -2,6 +2,7 @@
 //!
 //! A new part implements `Part`, and gets a line in `extras!` below.
 
+pub mod author;
 pub mod changes;
 pub mod commits;
 pub(crate) mod last_message;

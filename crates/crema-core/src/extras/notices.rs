@@ -1,6 +1,7 @@
 //! Tells watches, waiters and the list of changes about changed keys. A request that may be undone holds this back.
 
 use super::Extras;
+use crate::extras::author::Author;
 use crate::extras::changes::Event;
 use crate::limits::DATABASES;
 use std::borrow::Cow;
@@ -12,6 +13,8 @@ pub(crate) enum Notice<'k> {
     EndWatches(u64),
     WakeWaiters(u8, Cow<'k, [u8]>),
     Record(Event, u8, Cow<'k, [u8]>),
+    /// Of the next records.
+    Author(Option<Author>),
     /// `None` for all databases.
     Flushed(Option<u8>),
     /// For [`Extras::messages`].
@@ -27,6 +30,7 @@ impl Extras {
             Notice::EndWatches(hash) => Some(Notice::EndWatches(hash)),
             // It must not reach the watches and pops that follow it in the write set.
             Notice::Flushed(db) if self.is_write_set => return self.flushed(db),
+            Notice::Author(author) => self.changes.recording().then_some(Notice::Author(author)),
             Notice::Flushed(db) => Some(Notice::Flushed(db)),
             Notice::Message(request) => Some(Notice::Message(request.into_owned().into())),
             Notice::WakeWaiters(db, key) => {
@@ -44,6 +48,7 @@ impl Extras {
             Notice::EndWatches(hash) => self.watches.changed(hash),
             Notice::WakeWaiters(db, key) => self.waiters.changed(db, &key),
             Notice::Record(event, db, key) => self.changes.record(db, event, &key),
+            Notice::Author(author) => self.changes.set_author(author),
             Notice::Flushed(db) => self.flushed(db),
             Notice::Message(request) => self.messages.push(request.into_owned().into()),
         }

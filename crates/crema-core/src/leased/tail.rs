@@ -64,7 +64,7 @@ impl Tail {
                 planted(Mutant::TailMissesRuns)
                     || run.commands().filter_map(|(op, _)| op).all(|op| self.mark(index, op))
             }
-            Op::UseTime(_) | Op::Message(_) => true,
+            Op::UseTime(_) | Op::SetAuthor(_) | Op::Message(_) => true,
             _ if !op.is_write() || op.is_condition() => true,
             _ if !op.runs_on_write_sets() || op.depends_on_waiters() || op.keys().next().is_none() => false,
             _ => {

@@ -2,8 +2,11 @@
 
 use super::state::{Budget, State, View};
 use super::*;
+use crate::extras::author::Author;
 use crate::extras::changes::{Batch, ChangeBatch, EventBatch, Position, Recorded};
+use crate::extras::notices::Notice;
 use crate::limits::MAX_KEY_BYTES;
+use crate::version::AUTHOR_VERSION;
 use serde::{Deserialize, Serialize};
 
 /// Longest time that one [`Watch`] asks for, in milliseconds.
@@ -21,7 +24,7 @@ pub struct Watch {
 impl Watch {
     pub(super) fn write(&self, state: &mut State<'_>, _: &mut Budget) -> Result<Reply, OpError> {
         state.extras.changes.watch(state.time.log_time.0.saturating_add(self.for_ms));
-        let start = ChangeBatch { next: state.position, missed: false, changes: Vec::new() };
+        let start = ChangeBatch::empty(state.position, false);
         Ok(Reply::Bulk(start.encode().into()))
     }
 
@@ -47,7 +50,7 @@ pub struct Changes<'a> {
 impl Changes<'_> {
     pub(super) fn list<'s>(&self, view: View<'s>, budget: &mut Budget) -> Result<Reply, OpError> {
         let choose = |change: &'s Recorded| change.as_change(self.db, self.prefix);
-        let batch = batch(view, self.slot, self.after, budget.room(), choose).encode();
+        let batch = batch(view, self.slot, self.after, (budget.room(), false), choose).encode();
         budget.take_found(batch.len());
         Ok(Reply::Bulk(batch.into()))
     }
@@ -88,7 +91,7 @@ impl Track {
         } else {
             return Err(OpError::OutOfMemory);
         }
-        let start = EventBatch { next: state.position, missed: false, changes: Vec::new() };
+        let start = EventBatch::empty(state.position, false);
         Ok(Reply::Bulk(start.encode().into()))
     }
 
@@ -111,7 +114,8 @@ pub struct Events {
 impl Events {
     pub(super) fn list<'s>(&self, view: View<'s>, budget: &mut Budget) -> Result<Reply, OpError> {
         let choose = |change: &'s Recorded| Some(change.as_event());
-        let batch = batch(view, self.slot, self.after, budget.room(), choose).encode();
+        let with_authors = self.tracker != 0 && view.extras.version.at_least(AUTHOR_VERSION);
+        let batch = batch(view, self.slot, self.after, (budget.room(), with_authors), choose).encode();
         budget.take_found(batch.len());
         Ok(Reply::Bulk(batch.into()))
     }
@@ -124,6 +128,22 @@ impl Events {
     }
 }
 
+/// In the effects of a cross-shard transaction, it names the author of the next ones. Replies with `Ok`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SetAuthor {
+    /// Any slot of the shard.
+    pub slot: Slot,
+    /// The author.
+    pub author: Author,
+}
+
+impl SetAuthor {
+    pub(super) fn write(&self, state: &mut State<'_>, _: &mut Budget) -> Result<Reply, OpError> {
+        state.extras.notify(Notice::Author(Some(self.author)));
+        Ok(Reply::Ok)
+    }
+}
+
 fn is_first(view: View<'_>, slot: Slot) -> bool {
     view.store.range().start == slot.0
 }
@@ -132,13 +152,13 @@ fn batch<'s, T>(
     view: View<'s>,
     slot: Slot,
     after: Position,
-    room: usize,
+    (room, with_authors): (usize, bool),
     choose: impl Fn(&'s Recorded) -> Option<T>,
 ) -> Batch<T> {
     let own = &view.extras.changes;
     match is_first(view, slot).then_some((own, view.position)).or_else(|| own.of_absorbed(slot, after)) {
-        Some((changes, present)) => changes.batch(after, present, room, choose),
-        None => Batch { next: after, missed: true, changes: Vec::new() },
+        Some((changes, present)) => changes.batch(after, present, (room, with_authors), choose),
+        None => Batch::empty(after, true),
     }
 }
 

@@ -94,6 +94,7 @@ operations! {
     79 since 16 write Run(run::Run<'a>) on scope, checks content, returns value;
     80 since 16 list IdleTime(inspect::IdleTime<'a>) on key, checks nothing, returns no_value;
     81 since 16 read Touch(inspect::Touch<'a>) on key, checks nothing, returns no_value;
+    82 since 17 write SetAuthor(change_feed::SetAuthor) on slot, checks nothing, returns no_value;
 }
 
 /// Wire codes from the list above.

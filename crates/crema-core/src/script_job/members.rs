@@ -8,6 +8,7 @@
 use super::Reserve;
 use super::shard_write_set::{Base, Executed, ShardWriteSet};
 use crate::error::OpError;
+use crate::extras::author::Author;
 use crate::extras::changes::Position;
 use crate::extras::commits::{Chain, TxnId};
 use crate::extras::script_clock::ScriptClock;
@@ -138,6 +139,8 @@ pub(crate) struct TxnStart {
     pub(crate) others: Vec<Opened>,
     pub(crate) least_offered_bytes: Option<usize>,
     pub(crate) broken: Arc<VecDeque<Chain>>,
+    /// Whether the effects name the [`Author`] of each change.
+    pub(crate) names_authors: bool,
 }
 
 /// A locked shard.
@@ -149,6 +152,8 @@ pub(super) struct Member {
     pub(super) write_set: Option<ShardWriteSet>,
     /// The encoded operations that have changed the write set.
     pub(super) effects: Vec<u8>,
+    /// The last one that they name.
+    pub(super) author: Option<Author>,
     /// What they have taken.
     pub(super) work: usize,
     /// Bytes of a write set on another node.
@@ -167,6 +172,7 @@ impl Member {
             times,
             write_set,
             effects: Vec::new(),
+            author: None,
             work: 0,
             used_elsewhere: locked.used,
             is_used: false,

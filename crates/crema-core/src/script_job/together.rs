@@ -7,9 +7,11 @@
 
 use super::JobRequest;
 use super::members::{Opened, Question, Shards, TxnStart};
+use crate::extras::author::Author;
 use crate::limits::TARGET_ENTRY_BYTES;
 use crate::log::codec::OpsRef;
 use crate::operation::Op;
+use crate::operation::change_feed::SetAuthor;
 use crate::operation::cross_shard::{CrossShard, Link};
 use crate::reply::Reply;
 use bytes::Bytes;
@@ -37,6 +39,10 @@ impl<'r> Together<'r> {
             bytes += ops.len();
             let fits = |ops: &OpsRef<'_>| bytes <= TARGET_ENTRY_BYTES && !is_broken && ops.iter().all(is_plain);
             let Some(ops) = OpsRef::trusted(ops).ok().filter(fits) else { break };
+            if start.names_authors {
+                let (slot, author) = (ops.iter().next()?.slot()?, Author::of(request.tag, Some(start.id.coordinator)));
+                together.ops.push(SetAuthor { slot, author }.into());
+            }
             together.ops.extend(ops.iter());
             together.requests.push((request, ops.len()));
         }
@@ -48,6 +54,9 @@ impl<'r> Together<'r> {
         let Reply::Array(all) = Some(all).filter(|all| all.size() <= MOST_REPLY_BYTES)? else { return None };
         let (mut all, mut sessions) = (all.into_iter(), start.sessions.clone());
         let reply = |&(request, count): &(&JobRequest, usize)| {
+            if start.names_authors {
+                all.next();
+            }
             let reply = if count == 1 { all.next()? } else { Reply::Array(all.by_ref().take(count).collect()) };
             let (reply, is_next) =
                 (reply.packed(false), sessions.is_next(request.tag) && !sessions.is_full(request.tag));

@@ -12,6 +12,7 @@ use super::write_set::{Reach, WriteSet};
 use super::{Engine, JobRequest, JobResult, Reserve, Stop, StopSignal, Unfinished};
 use crate::command::{Caller, Cmd, Script, prepare};
 use crate::error::{OpError, Unavailable};
+use crate::extras::author::Author;
 use crate::extras::offers::ValueOffer;
 use crate::extras::session::Forecast;
 use crate::ids::ShardId;
@@ -233,6 +234,7 @@ struct Runner<'j> {
     engine: &'j mut dyn Engine,
     write_set: &'j Rc<WriteSet>,
     own_shard: ShardId,
+    names_authors: bool,
     /// Of the effects and replies so far.
     bytes: usize,
     has_run_script: bool,
@@ -247,7 +249,15 @@ impl<'j> Runner<'j> {
         write_set.offering.replace(Offering::new(start.id, start.least_offered_bytes));
         start.others.iter().for_each(|opened| members.add(opened.clone()));
         let (own_shard, result) = (start.id.coordinator, TxnResult::default());
-        Runner { engine, write_set, own_shard, bytes: 0, has_run_script: false, result }
+        Runner {
+            engine,
+            write_set,
+            own_shard,
+            names_authors: start.names_authors,
+            bytes: 0,
+            has_run_script: false,
+            result,
+        }
     }
 
     /// Counts an executed or refused request. Returns its reply for the log.
@@ -267,7 +277,11 @@ impl<'j> Runner<'j> {
                 break;
             }
             let refusal = request.refusal.or(op.is_none().then_some(OpError::EngineFailed));
-            match self.run(&JobRequest { tag: request.tag, ops: [&[1], encoded].concat().into(), refusal }) {
+            match self.run(&JobRequest {
+                tag: request.tag.after(replies.count),
+                ops: [&[1], encoded].concat().into(),
+                refusal,
+            }) {
                 Ok(reply) => replies.push(&reply),
                 Err(unfinished) if replies.count == 0 => return Err(unfinished),
                 // The gateway sends it again, as the first command of a run.
@@ -292,6 +306,7 @@ impl<'j> Runner<'j> {
 
     fn run_request(&mut self, request: &JobRequest) -> Result<Reply, Unfinished> {
         let write_set = self.write_set;
+        write_set.author.set(self.names_authors.then(|| Author::of(request.tag, Some(self.own_shard))));
         write_set.begin_request(if CrossShard::of_request(&request.ops).is_some() {
             Reach::All
         } else {
@@ -387,6 +402,7 @@ impl<'j> Runner<'j> {
         let members = &mut *self.write_set.members.borrow_mut();
         for number in &members.touched {
             let member = &mut members.all[*number];
+            member.author = None;
             member.effects.truncate(member.before.map_or(0, |(_, len)| len));
         }
         self.write_set.effects_bytes() > 0

@@ -9,10 +9,12 @@ use super::shard_write_set::ShardWriteSet;
 use super::speculation::Speculation;
 use super::{Engine, Reserve, Stop, StopSignal, TARGET_WORK};
 use crate::error::OpError;
+use crate::extras::author::Author;
 use crate::extras::script_catalog::{Catalog, CatalogChange, Sha};
 use crate::limits::{MemoryLimits, PLAIN_OPS, PLAIN_REPLY_BYTES, PLAIN_VALUE_BYTES, RequestLimits, request_limits};
 use crate::log::codec::{MAX_SHARD_WIDE_OPS, OpsRef, encode_each};
 use crate::mutant::{Mutant, planted};
+use crate::operation::change_feed::SetAuthor;
 use crate::operation::collections::across::{self, WriteSets};
 use crate::operation::expiry::EntryTime;
 use crate::operation::keyspace::AllKeys;
@@ -59,6 +61,8 @@ pub struct WriteSet {
     /// The error of the limit that a request has reached. Its changes make the write set useless from then on.
     exceeded: RefCell<Option<Reply>>,
     reach: Cell<Reach>,
+    /// Of the next operations, if the effects name it.
+    pub(super) author: Cell<Option<Author>>,
     tally: RefCell<Tally>,
     pub(super) memory: RefCell<JobMemory>,
     pub(super) script_times: ScriptTimes,
@@ -255,6 +259,7 @@ impl WriteSet {
             stop,
             exceeded,
             reach,
+            author: Cell::new(None),
             tally,
             memory,
             script_times,
@@ -462,7 +467,7 @@ impl WriteSet {
             Some(write_set) if !is_hidden => self.execute_on(write_set, op),
             _ => (Ok(Reply::Ok), 1),
         };
-        self.record(member, op, work);
+        self.record(member, (op, self.author.get()), work);
         reply.unwrap_or_else(|error| self.refuse(error))
     }
 
@@ -478,9 +483,13 @@ impl WriteSet {
     }
 
     #[inline]
-    fn record(&self, member: &mut Member, op: Op<'_>, work: usize) {
+    fn record(&self, member: &mut Member, (op, author): (Op<'_>, Option<Author>), work: usize) {
         if work > 0 {
             let before = member.effects.len();
+            if let Some(author) = author.filter(|author| member.author.replace(*author) != Some(*author)) {
+                Op::from(SetAuthor { slot: crate::slot::Slot(member.locked.range.start), author })
+                    .encode(&mut member.effects);
+            }
             op.encode(&mut member.effects);
             member.work += work;
             self.count_change(work, member.effects.len() - before);
@@ -593,6 +602,11 @@ impl WriteSet {
         let mut replies = Vec::with_capacity(ops.size_hint().0);
         let (mut reply_bytes, mut parcels) = (0, Parcels::default());
         for (owner, op) in ops {
+            if let Op::SetAuthor(SetAuthor { author, .. }) = op {
+                self.author.set(Some(author));
+                replies.push(Reply::Ok);
+                continue;
+            }
             if owner.is_none() || !parcels.has_room(&op) {
                 self.send(std::mem::take(&mut parcels), &mut replies, &mut reply_bytes);
             }
@@ -603,7 +617,7 @@ impl WriteSet {
                     self.execute_here(owner, op)
                 }
                 (_, Some(owner)) => {
-                    parcels.push(owner, replies.len(), op);
+                    parcels.push(owner, Packed { at: replies.len(), op, author: self.author.get() });
                     Reply::Error(OpError::ScriptKilled)
                 }
             };
@@ -621,8 +635,8 @@ impl WriteSet {
             return;
         }
         self.tally.borrow_mut().round_trips += 1;
-        let block = |(owner, ops): (&usize, &Vec<(usize, Op<'_>)>)| {
-            let ops = Vec::from_iter(ops.iter().map(|(_, op)| *op));
+        let block = |(owner, ops): (&usize, &Vec<Packed<'_>>)| {
+            let ops = Vec::from_iter(ops.iter().map(|packed| packed.op));
             let block = encode_each(&ops).ok().filter(|block| block.len() <= self.max_effects_bytes())?;
             Some((self.members.borrow_mut().touch(*owner).shard, block))
         };
@@ -635,9 +649,9 @@ impl WriteSet {
             }
             let member = &mut members.all[owner];
             let effects_before = member.effects.len();
-            for ((at, op), (reply, work)) in ops.into_iter().zip(executed.replies) {
+            for (Packed { at, op, author }, (reply, work)) in ops.into_iter().zip(executed.replies) {
                 self.speculation.iter().for_each(|speculation| speculation.spend(work));
-                self.record(member, op, work);
+                self.record(member, (op, author), work);
                 self.count_reply(&reply, reply_bytes);
                 replies[at] = reply;
             }
@@ -679,10 +693,18 @@ impl WriteSets for WriteSet {
     }
 }
 
-/// Operations for write sets on other nodes, each with the place of its reply.
+/// An operation in a parcel.
+struct Packed<'o> {
+    /// The place of its reply.
+    at: usize,
+    op: Op<'o>,
+    author: Option<Author>,
+}
+
+/// Operations for write sets on other nodes.
 #[derive(Default)]
 struct Parcels<'o> {
-    by_member: BTreeMap<usize, Vec<(usize, Op<'o>)>>,
+    by_member: BTreeMap<usize, Vec<Packed<'o>>>,
     count: usize,
     bytes: usize,
     /// Most operations on whole databases in one parcel.
@@ -697,11 +719,11 @@ impl<'o> Parcels<'o> {
                 && self.bytes + op.check().unwrap_or(0) <= ROUND_TRIP_BYTES
     }
 
-    fn push(&mut self, member: usize, at: usize, op: Op<'o>) {
+    fn push(&mut self, member: usize, packed @ Packed { op, .. }: Packed<'o>) {
         let ops = self.by_member.entry(member).or_default();
-        ops.push((at, op));
+        ops.push(packed);
         if op.is_slow() {
-            self.slow = self.slow.max(ops.iter().filter(|(_, op)| op.is_slow()).count());
+            self.slow = self.slow.max(ops.iter().filter(|packed| packed.op.is_slow()).count());
         }
         (self.count, self.bytes) = (self.count + 1, self.bytes + op.check().unwrap_or(0));
     }

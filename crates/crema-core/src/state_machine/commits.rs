@@ -107,6 +107,9 @@ impl StateMachine {
                     self.extras.changes.record(0, Event::PreparedFlush, &[]);
                     break;
                 }
+                if let Op::SetAuthor(set) = op {
+                    self.extras.changes.set_author(Some(set.author));
+                }
                 if let Op::Flush(flush) = op {
                     self.extras.changes.record(flush.db.unwrap_or(0), Event::PreparedFlush, &[]);
                 }

@@ -49,7 +49,10 @@ impl StateMachine {
         let upload = upload_of(&self.extras.uploads, &mut requests);
         let sessions = self.extras.sessions.forecast(self.version(), requests.iter().map(|request| request.tag));
         let broken = self.extras.commits.broken.clone();
-        let cross_shard = Some(Box::new(TxnStart { id, sessions, own_times, others, least_offered_bytes, broken }));
+        // A tracker follows all shards.
+        let names_authors = !self.extras.trackers.is_empty() && self.version().at_least(crate::version::AUTHOR_VERSION);
+        let cross_shard =
+            Some(Box::new(TxnStart { id, sessions, own_times, others, least_offered_bytes, broken, names_authors }));
         Job { cross_shard, upload, ..Job::new(requests, self.base(stamp, wall_offset), reserve) }
     }
 

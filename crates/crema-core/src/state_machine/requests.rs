@@ -10,6 +10,7 @@
 use super::long::{Current, Source, Wait};
 use super::{NeedsMemory, StateMachine, runs};
 use crate::error::OpError;
+use crate::extras::author::Author;
 use crate::extras::changes::Events;
 use crate::extras::session::{SessionTag, Verdict};
 use crate::ids::LogIndex;
@@ -55,6 +56,7 @@ impl StateMachine {
                     Outcome::Gap
                 }
                 Verdict::Execute => {
+                    self.extras.changes.set_author(Some(Author::of(tag, None)));
                     let short = match ops {
                         Ops::One(Op::Run(run)) => runs::apply(self, current, tag, run),
                         _ => self

@@ -10,6 +10,7 @@
 use super::long::{Current, Source};
 use super::{NeedsMemory, StateMachine};
 use crate::error::OpError;
+use crate::extras::author::Author;
 use crate::extras::session::SessionTag;
 use crate::limits::PLAIN_REPLY_BYTES;
 use crate::log::codec::Ops;
@@ -70,6 +71,9 @@ fn execute_all<'a>(
         for (op, encoded) in &group {
             if replies.count > 0 && (replies.size() >= room || current.room < PLAIN_REPLY_BYTES) {
                 return Err(Stop::NoRoomForReplies);
+            }
+            if machine.extras.changes.recording() {
+                machine.extras.changes.set_author(Some(Author::of(tag.after(replies.count), None)));
             }
             match op {
                 Some(op) => replies.push(&execute(machine, current, op, encoded)?),

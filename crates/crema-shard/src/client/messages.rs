@@ -132,12 +132,17 @@ impl Messages {
     }
 
     /// Follows the changes of all shards, if clients of this node need that. Returns the requests for the gateway.
-    pub(super) fn feed(&mut self, cx: &mut Context, slots: &SlotMap, now: Now) -> Vec<ShardRequest> {
+    pub(super) fn feed(&mut self, cx: &mut Context, gateway: &Gateway, slots: &SlotMap, now: Now) -> Vec<ShardRequest> {
         let Some(state) = &cx.state else { return Vec::new() };
         self.pubsub.follow_settings(&state.shared);
         let is_led = |shard| cx.router.claim(shard).leader == Some(cx.config.node);
-        let shards =
-            Shards { tracker: cx.config.process().tracker(), map: slots, lineage: &cx.lineage, is_led: &is_led };
+        let shards = Shards {
+            tracker: cx.config.process().tracker(),
+            map: slots,
+            lineage: &cx.lineage,
+            is_led: &is_led,
+            client_of: &|shard, author| gateway.client_of(shard, author),
+        };
         self.pubsub.feed(&shards, now.mono, &mut cx.out)
     }
 

@@ -311,7 +311,7 @@ impl Clients {
     /// Adds the requests that may leave now to those of the context.
     pub(crate) fn collect_requests(&mut self, cx: &mut Context, now: Now) {
         self.relaxed_reads(cx, now);
-        for request in self.messages.feed(cx, self.dispatcher.map(), now) {
+        for request in self.messages.feed(cx, &self.gateway, self.dispatcher.map(), now) {
             self.gateway.submit(request, &mut cx.out.host.results);
         }
         for (node, requests, answers) in cx.links.rooms() {

@@ -138,6 +138,8 @@ pub enum NodeRequest<'a> {
     },
     /// Own node only, from cluster version 17 on. WAIT and WAITAOF.
     AwaitCopies(AwaitCopies),
+    /// Own node only, and without a reply. Whether the client gets no invalidations for its own writes.
+    NoLoop(bool),
 }
 
 /// Waits until enough replicas have the acknowledged writes of some shards. Replies with the number of those beside the
@@ -264,6 +266,7 @@ impl<'a> NodeRequest<'a> {
             | NodeRequest::AwaitCopies(_)
             | NodeRequest::UnsubscribeAll
             | NodeRequest::TrackingOff
+            | NodeRequest::NoLoop(_)
             | NodeRequest::Notify(_)
             | NodeRequest::LimitCachedKeys(_)
             | NodeRequest::Change(_)

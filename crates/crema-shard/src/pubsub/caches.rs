@@ -116,18 +116,20 @@ impl Caches {
         let excess = (self.cached.names(Kind::Key).len() as u64).saturating_sub(self.max_keys);
         for _ in 0..excess.min(most as u64) {
             let Some(key) = self.cached.name_after(Kind::Key, &self.last_evicted) else { return };
-            let conns = self.cached.take(Kind::Key, &key);
+            let conns = self.cached.take(Kind::Key, &key, None);
             self.invalidate(conns, Some(&key), false, out);
             self.last_evicted = key;
         }
     }
 
-    pub(super) fn key_changed(&mut self, key: &[u8], out: &mut Vec<Delivery>) {
+    /// The key stays on the list of the client `hidden_from`, which may have read it again already.
+    pub(super) fn key_changed(&mut self, key: &[u8], hidden_from: Option<ConnId>, out: &mut Vec<Delivery>) {
         if self.is_empty() {
             return;
         }
-        let mut conns = self.cached.take(Kind::Key, key);
+        let mut conns = self.cached.take(Kind::Key, key, hidden_from);
         conns.extend(self.cached.with_prefix_of(Kind::KeyPrefix, key));
+        conns.retain(|conn| Some(*conn) != hidden_from);
         if !conns.is_empty() {
             self.invalidate(conns, Some(&Bytes::copy_from_slice(key)), true, out);
         }

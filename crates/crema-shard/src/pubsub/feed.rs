@@ -79,7 +79,7 @@ struct Followed {
 pub(super) enum FeedResult {
     Nothing,
     /// An encoded [`EventBatch`] without a gap.
-    Events(Bytes),
+    Events(ShardId, Bytes),
     /// Events are missing.
     Missed,
 }
@@ -244,7 +244,8 @@ impl Feed {
     /// Takes the result of a request; `None` if it failed.
     pub(super) fn completed(&mut self, token: Token, reply: Option<Reply>, now: MonoTime) -> FeedResult {
         self.open = self.open.saturating_sub(1);
-        let Some(shard) = self.shards.get_mut(&ShardId(token.0 as u32)) else { return FeedResult::Nothing };
+        let id = ShardId(token.0 as u32);
+        let Some(shard) = self.shards.get_mut(&id) else { return FeedResult::Nothing };
         let reply = if let Some(Reply::Bulk(reply)) = reply { Some(reply) } else { None };
         let batch = reply.as_ref().and_then(|reply| EventBatch::decode(reply).ok());
         if let Some((_, sent)) = shard.recording.take_if(|(open, _)| *open == token) {
@@ -265,7 +266,8 @@ impl Feed {
             return FeedResult::Nothing;
         };
         let has_events = !batch.changes.is_empty();
-        let events = reply.clone().filter(|_| has_events).map_or(FeedResult::Nothing, FeedResult::Events);
+        let events =
+            reply.clone().filter(|_| has_events).map_or(FeedResult::Nothing, |batch| FeedResult::Events(id, batch));
         if shard.is_absorbed {
             shard.after = Some(batch.next).filter(|_| !batch.missed);
             return if batch.missed { FeedResult::Missed } else { events };

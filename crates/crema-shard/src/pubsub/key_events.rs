@@ -9,6 +9,7 @@
 use super::caches::Caches;
 use super::feed::{Feed, FeedResult, Need, is_of_feed};
 use super::notifications::Notifications;
+use super::own_writes::{ClientOf, OwnWrites};
 use super::subscriptions::Subscriptions;
 use super::{At, MAX_DELIVERIES_PER_POLL};
 use crate::cluster::table::Lineage;
@@ -34,6 +35,7 @@ const MAX_EVENTS_PER_POLL: usize = 8 * 1024;
 pub(super) struct KeyEvents {
     feed: Feed,
     pub(super) caches: Caches,
+    pub(super) own_writes: OwnWrites,
     pub(super) notifications: Notifications,
     unreported: VecDeque<Unreported>,
     /// What clients needed at last, and until when the feed continues without them.
@@ -49,6 +51,7 @@ struct Unreported {
     key: Bytes,
     /// This node leads the key's shard.
     is_own: bool,
+    hidden_from: Option<ConnId>,
 }
 
 /// What the feed follows.
@@ -58,6 +61,7 @@ pub(crate) struct Shards<'a> {
     pub(crate) map: &'a SlotMap,
     pub(crate) lineage: &'a Lineage,
     pub(crate) is_led: &'a dyn Fn(ShardId) -> bool,
+    pub(crate) client_of: ClientOf<'a>,
 }
 
 impl KeyEvents {
@@ -113,7 +117,7 @@ impl KeyEvents {
             match self.feed.completed(completion.token, reply, now) {
                 FeedResult::Nothing => {}
                 FeedResult::Missed => has_missed = true,
-                FeedResult::Events(batch) => self.take(&batch, shards),
+                FeedResult::Events(shard, batch) => self.take(shard, &batch, shards),
             }
         }
         self.report(subscriptions, &mut out.deliveries);
@@ -124,6 +128,7 @@ impl KeyEvents {
         }
         has_missed |= self.feed.take_missed();
         if self.feed.take_stale(now) || has_missed {
+            self.own_writes.forget();
             self.caches.all_keys_changed(&mut out.deliveries);
         }
         if has_missed {
@@ -136,11 +141,14 @@ impl KeyEvents {
     }
 
     /// Takes an encoded [`EventBatch`].
-    pub(super) fn take(&mut self, batch: &Bytes, shards: &Shards<'_>) {
+    pub(super) fn take(&mut self, shard: ShardId, batch: &Bytes, shards: &Shards<'_>) {
         let needs_leader = !self.notifications.only_own.is_empty();
-        for KeyEvent { db, event, key } in EventBatch::decode(batch).into_iter().flat_map(|batch| batch.changes) {
+        let Ok(events) = EventBatch::decode(batch) else { return };
+        for (position, &KeyEvent { db, event, key }) in events.changes.iter().enumerate() {
+            let author = events.author(position);
+            let hidden_from = author.and_then(|author| self.own_writes.hidden_from(shard, author, shards.client_of));
             let is_own = !needs_leader || shards.map.shard_of(slot_of(db, key)).is_some_and(shards.is_led);
-            self.unreported.push_back(Unreported { db, event, key: batch.slice_ref(key), is_own });
+            self.unreported.push_back(Unreported { db, event, key: batch.slice_ref(key), is_own, hidden_from });
         }
     }
 
@@ -150,12 +158,12 @@ impl KeyEvents {
             if out.len() >= MAX_DELIVERIES_PER_POLL {
                 return;
             }
-            let Some(Unreported { db, event, key, is_own }) = self.unreported.pop_front() else {
+            let Some(Unreported { db, event, key, is_own, hidden_from }) = self.unreported.pop_front() else {
                 return self.unreported.shrink_to(MAX_EVENTS_PER_POLL);
             };
             match event {
                 Event::Flushed | Event::PreparedFlush => self.caches.all_keys_changed(out),
-                _ => self.caches.key_changed(&key, out),
+                _ => self.caches.key_changed(&key, hidden_from, out),
             }
             if notifies {
                 self.notifications.publish(subscriptions, KeyEvent { db, event, key: &key }, is_own, out);
@@ -165,6 +173,7 @@ impl KeyEvents {
 
     pub(super) fn connection_closed(&mut self, conn: ConnId) {
         self.caches.stop(conn);
+        self.own_writes.hide(conn, false);
         self.notifications.only_own.remove(&conn);
         self.notifications.receivers.remove(&conn);
         self.waiting.retain(|(.., done)| done.conn != conn);

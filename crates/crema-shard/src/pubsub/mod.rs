@@ -9,6 +9,7 @@
 //! | `questions` | Asks several nodes, and combines their answers. Before cluster version 16, a message is such a question. |
 //! | `interests` | Leaves out nodes without subscribers. |
 //! | `key_events` | Reports the changes of keys from the `feed` to `notifications` and `caches`. |
+//! | `own_writes` | Finds the changes that a client with `NOLOOP` has made itself. |
 //! | `redirects` | Takes invalidations to the clients of other nodes. |
 //! | `cluster_clients` | Ends their subscriptions when a slot leaves. |
 
@@ -32,6 +33,7 @@ pub(crate) mod inbox;
 mod interests;
 mod key_events;
 mod notifications;
+mod own_writes;
 mod questions;
 mod redirects;
 pub(crate) mod sender;
@@ -153,6 +155,7 @@ impl PubSub {
     ) -> bool {
         match request {
             NodeRequest::WillRead { db, keys } => self.events.will_read(conn, (db, keys), at, deliveries),
+            NodeRequest::NoLoop(is_on) => self.events.own_writes.hide(conn, is_on),
             NodeRequest::LimitCachedKeys(most) => self.events.caches.limit_keys(most, deliveries),
             NodeRequest::PublishHere { channel, payload } => {
                 self.subscriptions.publish(Kind::Channel, channel, payload, b"", deliveries);

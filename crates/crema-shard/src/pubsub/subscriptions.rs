@@ -186,9 +186,11 @@ impl Subscriptions {
         names.take_while(move |(name, _)| name.starts_with(prefix))
     }
 
-    /// Removes a name, and returns its subscribers.
-    pub(super) fn take(&mut self, kind: Kind, name: &[u8]) -> BTreeSet<ConnId> {
-        let subscribers = self.subscribers[kind as usize].remove(name).unwrap_or_default();
+    /// Removes and returns the subscribers of a name, except one that `stays`.
+    pub(super) fn take(&mut self, kind: Kind, name: &[u8], stays: Option<ConnId>) -> BTreeSet<ConnId> {
+        let all = &mut self.subscribers[kind as usize];
+        let (shared_name, mut subscribers) = all.remove_entry(name).unwrap_or_default();
+        all.extend(stays.filter(|conn| subscribers.remove(conn)).map(|conn| (shared_name, [conn].into())));
         for conn in &subscribers {
             if let Some(names) = self.conns.get_mut(conn) {
                 names[kind as usize].remove(name);

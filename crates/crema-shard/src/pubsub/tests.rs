@@ -76,9 +76,18 @@ impl Node {
     fn report(&mut self, changes: Vec<KeyEvent<'_>>) {
         let next = Position { epoch: Epoch(0), index: LogIndex(1) };
         let map = crate::SlotMap::by_id([0, 8192].map(|start| SlotRange { start, end: start + 8192 }));
-        let shards =
-            Shards { tracker: 7, map: &map, lineage: &Default::default(), is_led: &|shard| shard == ShardId(0) };
-        self.pubsub.events.take(&EventBatch { next, missed: false, changes }.encode().into(), &shards);
+        let shards = Shards {
+            tracker: 7,
+            map: &map,
+            lineage: &Default::default(),
+            is_led: &|shard| shard == ShardId(0),
+            client_of: &|_, _| None,
+        };
+        self.pubsub.events.take(
+            ShardId(0),
+            &EventBatch { changes, ..EventBatch::empty(next, false) }.encode().into(),
+            &shards,
+        );
         self.pubsub.events.report(&self.pubsub.subscriptions, &mut self.deliveries);
     }
 
@@ -322,7 +331,7 @@ fn a_shard_is_fresh_only_after_it_knows_this_tracker() {
     let at = |index| {
         let next =
             crema_core::extras::changes::Position { epoch: crema_core::Epoch(0), index: crema_core::LogIndex(index) };
-        Some(Reply::Bulk(EventBatch { next, missed: false, changes: Vec::new() }.encode().into()))
+        Some(Reply::Bulk(EventBatch::empty(next, false).encode().into()))
     };
     let watch = feed.poll(Need::Notifications, 7, all, MonoTime(1));
     feed.completed(watch[0].token, at(1), MonoTime(2));

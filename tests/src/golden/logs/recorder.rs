@@ -17,7 +17,7 @@ use crema_core::log::codec::encode_serve_waiters;
 use crema_core::log::commit::{Decision, Step, encode_reply};
 use crema_core::operation::Effects;
 use crema_core::operation::blocking::{Block, ChangeWaiter, Take, WaiterChange};
-use crema_core::operation::change_feed::{Track, Watch};
+use crema_core::operation::change_feed::{SetAuthor, Track, Watch};
 use crema_core::operation::copies::{Export, Import};
 use crema_core::operation::large::{Long, UploadChunk, Uploaded};
 use crema_core::operation::lock::{Acquire, Release, Throttle};
@@ -269,6 +269,7 @@ impl Recorder {
             ["!and-unchanged", id, keys] => {
                 AndUnchanged(IfUnchanged { slot, id: watch(id), keys: number(keys) }).into()
             }
+            ["!set-author"] => SetAuthor { slot, author: crate::golden::AUTHOR }.into(),
             ["!use-time", micros] => UseTime { slot, time: ScriptClock(number(micros)) }.into(),
             ["!message", request] => Message { slot, request: request.as_bytes() }.into(),
             ["!unwatch", id] => Unwatch { slot, id: watch(id) }.into(),

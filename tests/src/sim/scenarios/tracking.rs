@@ -94,3 +94,68 @@ fn no_shard_shows_a_cross_shard_write_while_a_cache_may_have_an_old_value_of_its
         waits
     });
 }
+
+/// A client with `BCAST` and `NOLOOP`.
+fn without_own_writes(s: &mut Scenario, node: NodeId) -> ConnId {
+    let conn = s.world.connect();
+    let all = crema_core::command::List::Bytes(b"\0\0\0\0");
+    let token = s.world.pubsub(node, conn, &NodeRequest::TrackingOn { redirect: None, prefixes: Some(all) }, PATIENCE);
+    assert_eq!(s.answer((conn, token), 1_000), Some(ClientResult::Reply(Reply::Ok)));
+    let report = crema_shard::client::request::Request::to_nodes(NodeRequest::NoLoop(true).encode());
+    s.world.report(node, report.of(conn, Token(u64::MAX), 0, s.world.clock(node).mono));
+    conn
+}
+
+fn invalidated(s: &mut Scenario, conn: ConnId) -> std::collections::BTreeSet<String> {
+    let key = |(_, delivery): (_, crema_shard::Delivery)| match delivery.content {
+        crema_shard::Content::Invalidate(key) => String::from_utf8_lossy(&key).into_owned(),
+        other => format!("{other:?}"),
+    };
+    s.world.deliveries.extract_if(.., |(_, delivery)| delivery.conn == conn).map(key).collect()
+}
+
+#[test]
+fn with_noloop_a_client_learns_of_all_writes_but_its_own() {
+    let writes = [
+        ("incr {a}#", "{a}#"),
+        ("hincrby {b}h# f 1; incr {b}#", "{b}h# {b}#"),
+        ("eval redis.call('incr',KEYS[1]) 1 {c}#", "{c}#"),
+        ("eval redis.call('incr','{d}#') 1 {c}#", "{d}#"),
+        ("mset {a}# 1 {b}# 2 {d}# 3", "{a}# {b}# {d}#"),
+        ("copy {a}# {c}# replace", "{c}#"),
+    ];
+    for (nodes, replication) in [(3, 3), (4, 1)] {
+        let mut s = four_shards(nodes, replication);
+        let clients = [1, 1, 1, 2].map(NodeId).map(|node| (node, without_own_writes(&mut s, node)));
+        s.run(500);
+        s.world.deliveries.clear();
+        for (line, keys) in writes {
+            // They share entries and transactions.
+            for (node, conn) in clients {
+                let line = line.replace('#', &conn.0.to_string());
+                crate::sim::collections::request::send(&mut s.world, node, conn, &line).unwrap();
+            }
+            s.run(1_000);
+            for (_, conn) in clients {
+                let others = clients.iter().filter(|(_, other)| *other != conn);
+                let wanted =
+                    others.flat_map(|(_, other)| keys.split(' ').map(|key| key.replace('#', &other.0.to_string())));
+                assert_eq!(invalidated(&mut s, conn), wanted.collect(), "{line}, {nodes} nodes");
+            }
+        }
+    }
+}
+
+#[test]
+fn with_noloop_a_client_learns_of_the_pop_and_the_expiry_that_follow_its_write() {
+    let (mut s, node) = (four_shards(3, 3), NodeId(1));
+    let conn = without_own_writes(&mut s, node);
+    s.begin(node, "blpop a 0");
+    s.run(500);
+    s.world.deliveries.clear();
+    for line in ["rpush a 1", "set b 1 px 100"] {
+        crate::sim::collections::request::send(&mut s.world, node, conn, line).unwrap();
+    }
+    s.run(2_000);
+    assert_eq!(invalidated(&mut s, conn), ["a", "b"].map(String::from).into());
+}

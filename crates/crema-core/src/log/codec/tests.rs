@@ -113,6 +113,14 @@ fn all_ops() -> Vec<Op<'static>> {
         }),
         Op::ScriptEffects(script::ScriptEffects { slot: Slot(300), writes: &[16, 0], reply: b"+OK\r\n" }),
         Op::Refuse(script::Refuse { slot: Slot(300), error: crate::OpError::ScriptKilled }),
+        Op::SetAuthor(crate::operation::change_feed::SetAuthor {
+            slot: Slot(300),
+            author: crate::extras::author::Author {
+                coordinator: Some(crate::ShardId(3)),
+                session: crate::SessionId(300),
+                seq: crate::Seq(301),
+            },
+        }),
         Op::UseTime(script::UseTime { slot: Slot(300), time: Default::default() }),
         Op::Message(crate::operation::message::Message { slot: Slot(300), request: b"news" }),
         Op::HasScript(script::HasScript { slot: Slot(300), sha: [7; 20] }),

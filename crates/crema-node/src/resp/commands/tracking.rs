@@ -45,6 +45,7 @@ pub(crate) fn plan(ctx: &Context<'_>, state: &mut ClientState, args: Args<'_>, o
         }
         None => NodeRequest::TrackingOff.encode(),
     };
+    state.new_settings.push(NodeRequest::NoLoop(wanted.as_ref().is_some_and(|wanted| wanted.no_loop)).encode());
     state.tracking = wanted;
     Plan::Send(Request::to_nodes(request).replying("client|tracking", state.proto, Shape::One(Format::Text("OK"))))
 }

@@ -622,6 +622,12 @@ impl Flow {
         (!write.is_run()).then(|| (write.requester(), &write.ops))
     }
 
+    /// Of a sent command without a result.
+    pub(super) fn requester_of(&self, session: SessionId, Seq(seq): Seq) -> Option<Requester> {
+        let position = self.window.partition_point(|write| (1..=seq).contains(&write.seq)).checked_sub(1)?;
+        self.window[position].requester_of(seq).filter(|_| self.session == Session::Open(session))
+    }
+
     #[inline]
     fn is_opening(&self) -> bool {
         matches!(self.session, Session::Opening(_))

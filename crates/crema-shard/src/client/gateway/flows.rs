@@ -9,6 +9,7 @@ use crate::links::link::Room;
 use crate::message::{Answer, CANCELLED_AT_ONCE, Request, RequestBody};
 use crate::router::Target;
 use bytes::Bytes;
+use crema_core::extras::author::Author;
 use crema_core::{MonoTime, NodeId, ShardId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU64;
@@ -115,6 +116,10 @@ impl Flows {
             self.pending.insert(to);
         }
         Some(event)
+    }
+
+    pub(super) fn requester_of(&self, to: Destination, author: Author) -> Option<Requester> {
+        self.all.get(to)?.requester_of(author.session, author.seq)
     }
 
     pub(super) fn waiting_write(&self, to: Destination, id: u64) -> Option<(Requester, &Bytes)> {

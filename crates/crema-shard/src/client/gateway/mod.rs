@@ -40,6 +40,7 @@ use crate::links::link::Room;
 use crate::message::{Answer, Request};
 use crate::router::Target;
 use bytes::Bytes;
+use crema_core::extras::author::Author;
 use crema_core::{Incarnation, MonoTime, NodeId, ShardId, Term};
 use flow::Event;
 use flows::Flows;
@@ -130,6 +131,11 @@ impl Gateway {
     }
 
     // ---- connections -------------------------------------------------------------------------------------------
+
+    /// The client of a command that waits for its answer in a session at this shard.
+    pub(crate) fn client_of(&self, shard: ShardId, author: Author) -> Option<ConnId> {
+        Flows::to(shard).find_map(|to| self.flows.requester_of(to, author))?.client()
+    }
 
     /// Sets the account for the connection's large replies.
     pub(crate) fn connection_opened(&mut self, conn: ConnId, account: Arc<Account>) {

@@ -108,6 +108,16 @@ impl Write {
         [&self.first].into_iter().chain(&self.later).map(|member| member.id.0)
     }
 
+    /// Of its command with this number, if that has no result.
+    pub(super) fn requester_of(&self, seq: u64) -> Option<Requester> {
+        let mut end = Some(self.seq).filter(|_| self.state == WriteState::Waiting)?;
+        let has_it = |member: &&Member| {
+            end += u64::from(member.commands);
+            seq < end
+        };
+        [&self.first].into_iter().chain(&self.later).find(has_it).map(|member| member.id.0)
+    }
+
     pub(super) fn is_run(&self) -> bool {
         self.is_run
     }

@@ -1,0 +1,52 @@
+//! Finds the changes that a client with `NOLOOP` has made itself. See `docs/design/tracking.md`.
+//!
+//! A leader answers a write only after this node has its events, so the gateway still knows the client. If it does not,
+//! the client gets a needless invalidation.
+
+use crate::input::ConnId;
+use crema_core::ShardId;
+use crema_core::extras::author::Author;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// It remembers at least so many cross-shard writes, and at most twice as many.
+const REMEMBERED: usize = 4096;
+
+/// Finds the client of an open write in the sessions at this shard.
+pub(crate) type ClientOf<'a> = &'a dyn Fn(ShardId, Author) -> Option<ConnId>;
+
+#[derive(Debug, Default)]
+pub(super) struct OwnWrites {
+    clients: BTreeSet<ConnId>,
+    /// A participant reports a change when it prepares, and again when it finishes, which can be after the answer.
+    /// The newer ones come first.
+    prepared: [BTreeMap<Author, ConnId>; 2],
+}
+
+impl OwnWrites {
+    pub(super) fn hide(&mut self, conn: ConnId, is_on: bool) {
+        _ = if is_on { self.clients.insert(conn) } else { self.clients.remove(&conn) };
+        if self.clients.is_empty() {
+            self.forget();
+        }
+    }
+
+    /// A re-created shard can use the ids of its sessions again.
+    pub(super) fn forget(&mut self) {
+        self.prepared = Default::default();
+    }
+
+    /// The client that must not learn of a change in this shard.
+    pub(super) fn hidden_from(&mut self, shard: ShardId, author: Author, client_of: ClientOf<'_>) -> Option<ConnId> {
+        self.clients.first()?;
+        let known = || self.prepared.iter().find_map(|writes| writes.get(&author).copied());
+        let conn = client_of(author.coordinator.unwrap_or(shard), author).or_else(known);
+        let conn = conn.filter(|conn| self.clients.contains(conn))?;
+        if author.coordinator.is_some() {
+            if self.prepared[0].len() >= REMEMBERED {
+                self.prepared[1] = std::mem::take(&mut self.prepared[0]);
+            }
+            self.prepared[0].insert(author, conn);
+        }
+        Some(conn)
+    }
+}
