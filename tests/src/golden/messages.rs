@@ -150,6 +150,7 @@ pub(super) fn pubsub_requests() -> impl IntoIterator<Item = (String, NodeRequest
         Call::Unpause,
         Call::AddScript { source: b"return 1" },
         Call::ForgetScripts,
+        Call::RunningFunction { resp3: true },
     ];
     let calls = calls.map(|call| (format!("Call {}", first_word(&call)), NodeRequest::Call(call)));
     lists.into_iter().chain(others.map(|request| (first_word(&request), request))).chain(calls)

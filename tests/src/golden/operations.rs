@@ -170,6 +170,7 @@ pub(super) fn operations() -> Vec<(String, Op<'static>)> {
         "SetAuthor".to_owned(),
         crema_core::operation::change_feed::SetAuthor { slot: Slot(300), author: super::AUTHOR }.into(),
     );
+    add("CountFunctions".to_owned(), script::CountFunctions { slot: Slot(300), resp3: true }.into());
     add("Message".to_owned(), crema_core::operation::message::Message { slot: Slot(300), request: b"news" }.into());
     let visible = List::Bytes(b"\x01\0\0\0*");
     add("AllKeys".to_owned(), crema_core::operation::keyspace::AllKeys { db: 3, pattern: b"k*", visible }.into());

@@ -275,3 +275,21 @@ fn a_lifetime_until_a_time_of_day_is_never_reported_as_longer() {
         assert!((at - after..=at - before).contains(&left), "{left} ms until {at}, between {before} and {after}");
     }
 }
+
+#[test]
+fn each_node_names_the_running_function() {
+    let _turn = turn().unwrap();
+    let cluster = Cluster::ready_keeping(crate::Keeps::Memory, 3, 1, &[crate::NO_DEADLINE]).unwrap();
+    let mut caller = super::client(&cluster, 1);
+    let library = "#!lua name=lib\nredis.register_function('spin', function() while true do end end)";
+    assert_eq!(caller.words(&["FUNCTION", "LOAD", library]).unwrap(), Value::bulk("lib"));
+    let idle = "[running_script nil engines [LUA [libraries_count 1 functions_count 1]]]";
+    for mut observer in (1..=3).map(|node| super::client(&cluster, node)) {
+        caller.send(b"FCALL spin 1 key word\r\n").unwrap();
+        until_reply_has(&mut observer, "FUNCTION STATS", "[name spin command [FCALL spin 1 key word] duration_ms ");
+        until_reply_has(&mut observer, "FUNCTION KILL", "OK");
+        assert!(matches!(caller.read().unwrap(), Value::Error(_)));
+        until_reply_has(&mut observer, "FUNCTION STATS", idle);
+    }
+    dialogue(&mut caller, &format!("MULTI -> OK\nFUNCTION STATS -> QUEUED\nEXEC -> [{idle}]"));
+}

@@ -223,6 +223,10 @@ impl Catalog {
         self.libraries.values()
     }
 
+    pub(crate) fn function_count(&self) -> usize {
+        self.functions.values().count()
+    }
+
     /// Performs a change.
     ///
     /// # Errors

@@ -95,6 +95,7 @@ operations! {
     80 since 16 list IdleTime(inspect::IdleTime<'a>) on key, checks nothing, returns no_value;
     81 since 16 read Touch(inspect::Touch<'a>) on key, checks nothing, returns no_value;
     82 since 17 write SetAuthor(change_feed::SetAuthor) on slot, checks nothing, returns no_value;
+    83 since 17 list CountFunctions(script::CountFunctions) on slot, checks nothing, returns no_value;
 }
 
 /// Wire codes from the list above.

@@ -4,8 +4,9 @@
 
 use super::state::{Budget, State, View};
 use super::*;
-use crate::extras::script_catalog::{CatalogChange, Sha};
+use crate::extras::script_catalog::{Catalog, CatalogChange, Sha};
 use crate::extras::script_clock::ScriptClock;
+use crate::resp::encode::{self, Proto};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
@@ -157,5 +158,35 @@ pub struct HasScript {
 impl HasScript {
     pub(super) fn list(&self, view: View<'_>, _: &mut Budget) -> Result<Reply, OpError> {
         Ok(Reply::Int(view.extras.catalog.script(&self.sha).is_some().into()))
+    }
+}
+
+/// Replies with the field `engines` of FUNCTION STATS, as `Encoded`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CountFunctions {
+    /// Any slot of the shard.
+    pub slot: Slot,
+    /// Whether the client uses RESP3.
+    pub resp3: bool,
+}
+
+impl CountFunctions {
+    pub(super) fn list(&self, view: View<'_>, _: &mut Budget) -> Result<Reply, OpError> {
+        Ok(CountFunctions::reply(&view.extras.catalog, if self.resp3 { Proto::Resp3 } else { Proto::Resp2 }))
+    }
+
+    /// The reply of a shard with this catalog.
+    pub fn reply(catalog: &Catalog, proto: Proto) -> Reply {
+        let mut out = bytes::BytesMut::new();
+        encode::map(&mut out, proto, 1);
+        encode::bulk(&mut out, b"LUA");
+        encode::map(&mut out, proto, 2);
+        for (name, count) in
+            [("libraries_count", catalog.libraries().count()), ("functions_count", catalog.function_count())]
+        {
+            encode::bulk(&mut out, name.as_bytes());
+            encode::int(&mut out, count as i64);
+        }
+        Reply::Encoded(out.freeze())
     }
 }

@@ -20,6 +20,17 @@ pub fn reply(out: &mut BytesMut, proto: Proto, reply: &Reply, format: Format, na
             }
             return;
         }
+        Reply::Array(fields) if format == Format::FunctionStats && fields.len() == 2 => {
+            if let Some(error) = fields.iter().find(|field| field.is_error()) {
+                return self::reply(out, proto, error, Format::Plain, name);
+            }
+            map(out, proto, 2);
+            for (key, field) in [("running_script", &fields[1]), ("engines", &fields[0])] {
+                bulk(out, key.as_bytes());
+                self::reply(out, proto, field, Format::Plain, name);
+            }
+            return;
+        }
         Reply::Bulk(text) if format == Format::Verbatim => return verbatim(out, proto, text),
         Reply::Scan { next, keys } => {
             array(out, 2);

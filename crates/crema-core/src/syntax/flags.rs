@@ -100,6 +100,8 @@ pub enum Format {
     Any,
     /// OK if the number of stopped scripts is not 0.
     Killed,
+    /// The two fields of FUNCTION STATS, from an array with the engines and the running function.
+    FunctionStats,
     /// This number instead of any other.
     Number(u8),
     /// A string is text for people.

@@ -3,12 +3,13 @@
 use super::lua::Flags;
 use super::request::{Failure, Request, checked_source};
 use crate::resp::shared::scripts::sha1;
-use crema_core::OpError;
-use crema_core::command::{List, OwnedArgs};
+use crema_core::command::{Format, List, OwnedArgs};
 use crema_core::extras::script_catalog::{Catalog, CatalogChange, Sha};
 use crema_core::glob::{MAX_PATTERN_BYTES, glob_match};
 use crema_core::operation::rdb;
-use crema_core::resp::encode;
+use crema_core::operation::script::CountFunctions;
+use crema_core::resp::{encode, format};
+use crema_core::{OpError, Reply};
 
 const NOT_FOUND: &str = "ERR Function not found";
 
@@ -133,24 +134,10 @@ pub(super) fn list(mut request: Request<'_>) -> Result<(), Failure> {
     Ok(())
 }
 
-/// It runs like a script, so no other one runs in its shard.
-pub(super) fn stats(mut request: Request<'_>) -> Result<(), Failure> {
-    let (catalog, mut functions) = (request.write_set.catalog(), 0);
-    for stored in catalog.libraries() {
-        functions += request.load_library(&stored.sha, &stored.source)?.functions.len();
-    }
-    let (out, proto) = (request.out, request.proto);
-    encode::map(out, proto, 2);
-    encode::bulk(out, b"running_script");
-    encode::nil(out, proto);
-    for (name, pairs) in [("engines", 1), ("LUA", 2)] {
-        encode::bulk(out, name.as_bytes());
-        encode::map(out, proto, pairs);
-    }
-    for (name, count) in [("libraries_count", catalog.libraries().count()), ("functions_count", functions)] {
-        encode::bulk(out, name.as_bytes());
-        encode::int(out, count as i64);
-    }
+/// In a transaction, and before cluster version 17. It runs like a script, so no other one runs in its shard.
+pub(super) fn stats(request: Request<'_>) -> Result<(), Failure> {
+    let fields = vec![CountFunctions::reply(&request.write_set.catalog(), request.proto), Reply::Nil];
+    format::reply(request.out, request.proto, &Reply::Array(fields), Format::FunctionStats, "function|stats");
     Ok(())
 }
 

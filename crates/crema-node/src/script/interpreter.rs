@@ -171,7 +171,11 @@ impl Request<'_> {
         let (keys, args) = words.split_at(keys);
         let call = Invocation { server: commands.clone(), keys, args, proto: self.proto };
         match function {
-            Some(function) => self.lua.fcall(&sha, function, call, self.out)?,
+            Some(function) => {
+                let _running =
+                    self.front.as_ref().map(|front| front.running_functions.begin(self.args, crate::clock::mono()));
+                self.lua.fcall(&sha, function, call, self.out)?;
+            }
             None => self.lua.eval(&sha, call, self.out)?,
         }
         commands.put_messages_before(self.out);

@@ -73,6 +73,11 @@ pub enum Call<'a> {
     },
     /// SCRIPT FLUSH.
     ForgetScripts,
+    /// Replies with the field `running_script` of FUNCTION STATS, as `Encoded` or `Nil`. Needs cluster version 17.
+    RunningFunction {
+        /// Whether the client uses RESP3.
+        resp3: bool,
+    },
 }
 
 impl<'a> Call<'a> {
@@ -87,7 +92,7 @@ impl<'a> Call<'a> {
     pub(crate) fn concerns(&self, node: NodeId) -> bool {
         match self {
             Call::List { .. } | Call::Kill { .. } | Call::Pause { .. } | Call::Unpause => true,
-            Call::AddScript { .. } | Call::ForgetScripts => true,
+            Call::AddScript { .. } | Call::ForgetScripts | Call::RunningFunction { .. } => true,
             Call::Unblock { client, .. } | Call::Find { client, .. } | Call::Invalidate { client, .. } => {
                 client % NODE_TAGS == node.0 % NODE_TAGS
             }
@@ -99,7 +104,7 @@ impl<'a> Call<'a> {
             Call::List { filters, .. } | Call::Kill { filters, .. } => Some(filters),
             Call::Invalidate { keys, .. } => keys,
             Call::Unblock { .. } | Call::Find { .. } | Call::Pause { .. } | Call::Unpause => None,
-            Call::AddScript { .. } | Call::ForgetScripts => None,
+            Call::AddScript { .. } | Call::ForgetScripts | Call::RunningFunction { .. } => None,
         }
     }
 }

@@ -88,6 +88,8 @@ enum Found {
     Counts(Vec<i64>),
     Names(BTreeSet<Bytes>),
     Text(Vec<u8>),
+    /// The first encoded reply.
+    First(Option<Bytes>),
     /// The number of live nodes that have not confirmed a pause.
     Unconfirmed(usize),
     Nothing,
@@ -111,6 +113,7 @@ impl Found {
             NodeRequest::Call(Call::Pause { .. }) => {
                 Found::Unconfirmed(asked.iter().filter(|peer| peer.answers).count())
             }
+            NodeRequest::Call(Call::RunningFunction { .. }) => Found::First(None),
             NodeRequest::Call(Call::Unpause) => Found::Nothing,
             _ => Found::Sum(0),
         }
@@ -131,6 +134,7 @@ impl Found {
                     found.into_iter().filter_map(|r| if let Reply::Bulk(name) = r { Some(name) } else { None }),
                 );
             }
+            (Found::First(first @ None), Reply::Encoded(reply)) => *first = Some(reply),
             (Found::Text(text), Reply::Bulk(lines)) => text.extend_from_slice(&lines),
             (Found::Client { presence, unanswered }, Reply::Int(found)) => {
                 (*presence, *unanswered) = (found.max(*presence), unanswered.saturating_sub(1));
@@ -145,7 +149,7 @@ impl Found {
     fn reply(self, request: &[u8], is_incomplete: bool) -> Reply {
         let request = NodeRequest::decode(request);
         match (self, request) {
-            (Found::Names(_) | Found::Counts(_) | Found::Text(_), _) if is_incomplete => {
+            (Found::Names(_) | Found::Counts(_) | Found::Text(_) | Found::First(None), _) if is_incomplete => {
                 Reply::Encoded(Bytes::from_static(PARTIAL_ANSWER))
             }
             // The node may have the one script or client that was meant.
@@ -162,6 +166,7 @@ impl Found {
                 Reply::Array(each.flat_map(|(name, n)| [bulk(name), Reply::Int(n)]).collect())
             }
             (Found::Counts(_), _) => Reply::Array(Vec::new()),
+            (Found::First(first), _) => first.map_or(Reply::Nil, Reply::Encoded),
             (Found::Sum(sum), _) => Reply::Int(sum),
             (Found::Text(text), _) => Reply::Bulk(text.into()),
             (Found::Client { presence: Call::ABSENT, unanswered: 1.. }, _) => Reply::Nil,

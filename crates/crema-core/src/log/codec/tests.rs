@@ -121,6 +121,7 @@ fn all_ops() -> Vec<Op<'static>> {
                 seq: crate::Seq(301),
             },
         }),
+        Op::CountFunctions(script::CountFunctions { slot: Slot(300), resp3: true }),
         Op::UseTime(script::UseTime { slot: Slot(300), time: Default::default() }),
         Op::Message(crate::operation::message::Message { slot: Slot(300), request: b"news" }),
         Op::HasScript(script::HasScript { slot: Slot(300), sha: [7; 20] }),

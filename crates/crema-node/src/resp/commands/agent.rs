@@ -8,6 +8,7 @@ use crate::resp::shared::FrontConfig;
 use crate::resp::shared::scripts::sha1;
 use bytes::Bytes;
 use crema_core::reply::encode_outcome;
+use crema_core::resp::encode::Proto;
 use crema_core::{NodeId, OpError, Outcome, Reply};
 use crema_shard::client::request::Request;
 use crema_shard::message::{Call, MAX_CLIENT_LIST_BYTES};
@@ -85,6 +86,9 @@ fn execute(front: &FrontConfig, call: Call<'_>, origin: NodeId) -> Reply {
         Call::ForgetScripts => {
             *front.evaluated.lock() = Default::default();
             return Reply::Ok;
+        }
+        Call::RunningFunction { resp3 } => {
+            return front.running_functions.oldest(if resp3 { Proto::Resp3 } else { Proto::Resp2 }, now);
         }
         Call::Find { client, user } => match present(client) {
             Some(target) if tracking::sees_keys_of(front, &target, user) => {

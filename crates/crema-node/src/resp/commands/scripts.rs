@@ -4,6 +4,7 @@
 use crate::resp::client::{ClientState, Context, SentScripts};
 use crate::resp::shared::scripts::parse_sha;
 use crema_core::command::{self, Command, Format, Parsed, Script as Cmd};
+use crema_core::version::FUNCTION_STATS_VERSION;
 use crema_shard::NodeRequest;
 use crema_shard::client::request::{Planned, Request, Shape};
 
@@ -19,6 +20,9 @@ pub(crate) fn plan(
         (Cmd::Kill, _) => {
             let request = Request::to_nodes(NodeRequest::KillScripts.encode());
             return Ok(request.replying(command.row.name, state.proto, Shape::One(Format::Killed)));
+        }
+        (Cmd::FunctionStats, _) if command.caller.version >= FUNCTION_STATS_VERSION => {
+            return ctx.routing().function_stats(command);
         }
         (Cmd::ScriptExists, _) => {
             // A shard may have lost a script that this node knows.

@@ -7,6 +7,7 @@ pub(crate) mod diagnostics;
 pub(crate) mod live;
 pub(crate) mod mode;
 pub(crate) mod pipeline_order;
+pub(crate) mod running_functions;
 pub(crate) mod scripts;
 pub(crate) mod stats;
 pub(crate) mod waiting;
@@ -100,6 +101,7 @@ pub struct FrontConfig {
     /// For WATCHCHANGES.
     pub(crate) watch_places: tokio::sync::Semaphore,
     pub(crate) evaluated: Evaluated,
+    pub(crate) running_functions: running_functions::RunningFunctions,
     pub durable: bool,
     pub(crate) min_replicas_to_write: Option<u64>,
     pub(crate) backups: Arc<crate::backup::Backups>,
@@ -150,6 +152,7 @@ impl FrontConfig {
             watches: Arc::default(),
             watch_places: tokio::sync::Semaphore::new(crate::operations::feed::MAX_WATCHES),
             evaluated: Evaluated::default(),
+            running_functions: Default::default(),
             durable: false,
             min_replicas_to_write: None,
             backups: Arc::default(),

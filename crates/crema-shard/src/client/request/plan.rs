@@ -8,6 +8,7 @@ use super::reply::{CROSSSLOT, Item, List, Pending, Shape, refusal_text};
 use crate::effect::Destination;
 use crate::effect::Refusal;
 use crate::input::{ClientRequest, ConnId, ReadLevel, Target, Token};
+use crate::message::{self, NodeRequest};
 use crate::view::RoutingView;
 use bytes::Bytes;
 use crema_core::command::search::{Search, Wants};
@@ -18,7 +19,7 @@ use crema_core::log::large::is_plain;
 use crema_core::operation::cross_shard::{CrossShard, Link};
 use crema_core::operation::keyspace::AllKeys;
 use crema_core::operation::message::Message;
-use crema_core::operation::script::HasScript;
+use crema_core::operation::script::{CountFunctions, HasScript};
 use crema_core::resp::encode::Proto;
 use crema_core::syntax::{self, OwnedArgs};
 use crema_core::version::{ATOMIC_COUNT_VERSION, CROSS_SHARD_VERSION, FULL_REPLY_VERSION, LARGE_VERSION, RUN_VERSION};
@@ -495,6 +496,16 @@ impl<'v> Routing<'v> {
             }
         }
         Ok(self.each(&ops)?.replying(name, proto, Shape::List(Box::new(list))))
+    }
+
+    /// FUNCTION STATS as a read and a question to all nodes, because a script would wait for the running one.
+    pub fn function_stats(&self, command: &Command<'_>) -> Result<Planned, String> {
+        let (slot, proto) = (Slot(slots_of(command.caller.db).start), command.caller.proto);
+        let resp3 = proto == Proto::Resp3;
+        let read = self.atomic(&[CountFunctions { slot, resp3 }.into()]).map_err(too_large)?;
+        let question = NodeRequest::Call(message::Call::RunningFunction { resp3 }).encode();
+        let request = Request { target: Target::Transaction(Some(slot), [question].into()), ..read };
+        Ok(request.replying(command.row.name, proto, Shape::One(Format::FunctionStats)))
     }
 }
 
