@@ -132,6 +132,8 @@ pub enum Input {
         /// The file.
         file: u64,
     },
+    /// A client has closed its connection before it had the replies to its writes. They still run.
+    ClientLeft,
 }
 
 /// What the caller of a backup wants.

@@ -558,7 +558,12 @@ mod tests {
         let del = encode_ops(&[Op::Del(Del { key })]).unwrap();
         let tag = SessionTag { session: SessionId(5), seq: Seq(6), low: Seq(1) };
         let requests = vec![
-            Request { shard: ShardId(1), id: 1, body: RequestBody::Write { tag, ops: del.clone() }, splits: 0 },
+            Request {
+                shard: ShardId(1),
+                id: 1,
+                body: RequestBody::Write { tag, ops: del.clone(), since: None },
+                splits: 0,
+            },
             Request { shard: ShardId(1), id: 2, body: RequestBody::Read { ops: get, room: 77 }, splits: 0 },
             Request { shard: ShardId(2), id: 3, body: RequestBody::OpenSession, splits: 0 },
             Request { shard: ShardId(2), id: 0, body: RequestBody::Cancel { ids: vec![1, u64::MAX] }, splits: 0 },

@@ -99,7 +99,7 @@ pub(super) fn requests() -> impl IntoIterator<Item = (&'static str, Request)> {
         TxnStep::Pass { 0: offer() },
     ];
     each_variant![
-        RequestBody::Write { tag: TAG, ops: encoded(Op::Del(Del { key: key() })) },
+        RequestBody::Write { tag: TAG, ops: encoded(Op::Del(Del { key: key() })), since: None },
         RequestBody::Read { ops: encoded(Op::Get(Get { key: key() })), room: 300 },
         RequestBody::LongRead { ops: encoded(Op::Get(Get { key: key() })), room: 300, most: 1 << 30 },
         RequestBody::OpenSession {},
@@ -111,6 +111,14 @@ pub(super) fn requests() -> impl IntoIterator<Item = (&'static str, Request)> {
         RequestBody::Copies { index: Some(crema_core::LogIndex(300)), on_disk: true },
     ]
     .into_iter()
+    .chain([(
+        "WriteSince",
+        RequestBody::Write {
+            tag: TAG,
+            ops: encoded(Op::Del(Del { key: key() })),
+            since: Some(crema_core::WallTime(1 << 40)),
+        },
+    )])
     .chain(steps.map(|(name, step)| (name, RequestBody::Txn(Box::new((JOB, step))))))
     .map(|(name, body)| (name, Request { shard: SHARD, id: 300, body, splits: 0 }))
 }

@@ -260,8 +260,9 @@ pub const HUNTS: [Hunt; 79] = [
 ];
 
 /// Random faults seldom meet these. A scenario or a schedule finds each.
-pub const IN_SCENARIOS: [Mutant; 58] = [
+pub const IN_SCENARIOS: [Mutant; 59] = [
     Mutant::SilentMessageLoss,
+    Mutant::BacklogByArrival,
     Mutant::DropHaltsNothing,
     Mutant::ReadOvertakes,
     Mutant::StatesFromLeaders,

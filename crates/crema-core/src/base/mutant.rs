@@ -96,6 +96,8 @@ pub enum Mutant {
     DropHaltsNothing,
     /// A new leader does not report the messages that the last one has not delivered.
     SilentMessageLoss,
+    /// After a stall, a leader takes the waiting writes in the order of their arrival.
+    BacklogByArrival,
     /// A read under a lease ignores the open writes of its connection.
     LeaseReadOvertakes,
     /// A delayed read does not wait for the earlier requests of its connection.
@@ -284,7 +286,7 @@ pub enum Mutant {
 
 impl Mutant {
     /// All faults.
-    pub const ALL: [Mutant; 137] = [
+    pub const ALL: [Mutant; 138] = [
         Mutant::AckBeforeApply,
         Mutant::ReusedReadContext,
         Mutant::PersistAfterSend,
@@ -330,6 +332,7 @@ impl Mutant {
         Mutant::WriteAfterDrop,
         Mutant::DropHaltsNothing,
         Mutant::SilentMessageLoss,
+        Mutant::BacklogByArrival,
         Mutant::LeaseReadOvertakes,
         Mutant::DelayedReadEarly,
         Mutant::DelayedReadOvertaken,

@@ -114,6 +114,8 @@ pub const REDIS_8_10_VERSION: u32 = 17;
 pub const FULL_DISK_VERSION: u32 = 17;
 /// The first one in which leaders count the copies of their entries, and the table can have `min-replicas-to-write`.
 pub const COPIES_VERSION: u32 = 17;
+/// The first version in which a write says when its gateway got it.
+pub const WRITE_AGE_VERSION: u32 = 17;
 /// The first version in which FUNCTION STATS asks the nodes, and waits for no script.
 pub const FUNCTION_STATS_VERSION: u32 = 17;
 /// The first version in which trackers learn the authors of changes.

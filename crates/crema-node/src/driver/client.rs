@@ -15,12 +15,17 @@ use std::sync::{Arc, Mutex};
 #[derive(Debug, Default)]
 pub(crate) struct ClosedConns {
     any: AtomicBool,
+    /// See [`crema_shard::Input::ClientLeft`].
+    has_client_left: AtomicBool,
     conns: Mutex<Vec<ConnId>>,
     /// They bypass the channel, too: the end of a connection must not overtake them.
     signals: Mutex<Vec<(ConnId, Token, WaitSignal)>>,
 }
 
 impl ClosedConns {
+    pub(crate) fn take_client_left(&self) -> bool {
+        self.has_client_left.load(Ordering::Relaxed) && self.has_client_left.swap(false, Ordering::Relaxed)
+    }
     pub(crate) fn add(&self, conn: ConnId) {
         self.conns.lock().expect("no panic while held").push(conn);
         self.any.store(true, Ordering::Release);
@@ -46,6 +51,12 @@ pub struct OpenConn {
 }
 
 impl OpenConn {
+    /// Its client waits no longer for its open writes.
+    pub(crate) fn client_left(&self) {
+        self.client.closed.has_client_left.store(true, Ordering::Relaxed);
+        // If the channel is full, the driver is awake and checks `closed` in its next round.
+        let _ = self.client.inputs.try_send(Input::Client(ClientInput::Closed));
+    }
     /// Its id.
     pub fn id(&self) -> ConnId {
         self.id

@@ -545,6 +545,9 @@ impl<E: HostInterface> Loop<E> {
     }
 
     fn drop_closed(&mut self) {
+        if self.closed.take_client_left() {
+            self.host.handle(clock::now(), HostInput::ClientLeft);
+        }
         let closed = self.closed.take();
         for (conn, token, signal) in self.closed.take_signals() {
             self.host.handle(clock::now(), HostInput::Wait(conn, token, signal));

@@ -372,16 +372,23 @@ impl Connection {
             () = self.link.conn.outbox().ready() => {}
             read = self.input.read(rd, space), if reads => match read {
                 Ok(None) => {}
-                Ok(Some(0)) => self.phase = Phase::HalfClosed,
+                Ok(Some(0)) => self.end_input(),
                 Ok(Some(n)) => self.has_read(n, rd.held()).await,
                 // Commands that have arrived before a reset still run.
-                Err(error) if self.outlives(&error) => self.phase = Phase::HalfClosed,
+                Err(error) if self.outlives(&error) => self.end_input(),
                 Err(error) => return Err(error),
             },
             writable = wr.writable(), if self.output.is_due() => writable?,
             () = timer, if wake.is_some() => return self.take_timer().await,
         }
         Ok(true)
+    }
+
+    fn end_input(&mut self) {
+        self.phase = Phase::HalfClosed;
+        if self.sequencer.has_writes() {
+            self.link.conn.client_left();
+        }
     }
 
     async fn has_read(&mut self, bytes: usize, tls_bytes: usize) {

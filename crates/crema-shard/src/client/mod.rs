@@ -32,7 +32,7 @@ use crema_core::log::large::is_plain;
 use crema_core::operation::blocking::Block;
 use crema_core::operation::cross_shard::CrossShard;
 use crema_core::operation::large::Uploaded;
-use crema_core::version::LARGE_VERSION;
+use crema_core::version::{LARGE_VERSION, WRITE_AGE_VERSION};
 use crema_core::{LogIndex, NodeId, Now, OpError, OpsRef, Outcome, Reply, ShardId, Term};
 
 use blocking::{At, CrossShardWaits, Waits};
@@ -122,8 +122,16 @@ impl Clients {
             let result = ClientResult::NotApplied(Refusal::NotReady);
             return cx.out.completions.push(Completion::of(&request, result));
         }
+        self.note_time(cx, now);
         self.dispatcher.submit(request);
         self.send_parts(cx, now);
+    }
+
+    #[inline]
+    fn note_time(&mut self, cx: &Context, now: Now) {
+        if cx.has_version(WRITE_AGE_VERSION) {
+            self.gateway.set_time(now.wall);
+        }
     }
 
     /// Returns whether there were any.
@@ -303,6 +311,7 @@ impl Clients {
 
     /// Once at the start of each poll.
     pub(crate) fn begin_poll(&mut self, cx: &mut Context, now: Now) {
+        self.note_time(cx, now);
         self.messages_first = !self.messages_first;
         self.messages.take_delayed(cx, &self.gateway, now);
         self.messages.copies.advance(cx, now);

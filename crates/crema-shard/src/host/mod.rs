@@ -7,6 +7,7 @@
 //!
 //! [`Host::handle`] takes inputs and marks work. [`Host::poll`] does the work and returns [`Effects`](crate::Effects).
 
+mod age_order;
 mod disk_space;
 mod load;
 mod long_reads;
@@ -57,6 +58,7 @@ pub struct Host {
     control: ControlPlane,
     transactions: Transactions,
     backups: Backups,
+    age_order: age_order::AgeOrder,
     long_reads: long_reads::LongReads,
     space: disk_space::SpaceWatch,
     load: load::LoadReporter,
@@ -86,6 +88,7 @@ impl Host {
             control: ControlPlane::new(&cx.config, now.mono),
             transactions: Transactions::default(),
             backups: Backups::default(),
+            age_order: Default::default(),
             long_reads: Default::default(),
             space: Default::default(),
             load: Default::default(),
@@ -131,6 +134,10 @@ impl Host {
             Input::Request(request) => self.submit(now, request),
             Input::ConnectionClosed(conn) => self.clients.connection_closed(cx, now, conn),
             Input::Wait(conn, token, signal) => self.clients.signal(cx, now, (conn, token), signal),
+            Input::ClientLeft => {
+                self.age_order.note_time(self.due.tick, now.mono);
+                self.age_order.client_left(now.mono);
+            }
             // Other nodes.
             Input::PeerUp { peer, process } => self.set_connection(now, peer, Some(process)),
             Input::PeerDown { peer } => self.set_connection(now, peer, None),
@@ -262,7 +269,12 @@ impl Host {
 
     /// When [`Input::Tick`] is due.
     pub fn next_tick(&self) -> MonoTime {
-        let parts = [self.clients.next_due(), self.transactions.next_due(), self.cx.replicas.next_due()];
+        let parts = [
+            self.clients.next_due(),
+            self.transactions.next_due(),
+            self.cx.replicas.next_due(),
+            self.age_order.next_due(),
+        ];
         parts.into_iter().flatten().fold(self.due.tick.min(self.due.heartbeat).min(self.due.ask), MonoTime::min)
     }
 
@@ -270,6 +282,8 @@ impl Host {
         let timing = self.cx.config.timing;
         let mut horizon = now.mono;
         if now.mono >= self.due.tick {
+            self.age_order.note_time(self.due.tick, now.mono);
+            self.age_order.tick(now.mono);
             if now.mono.since(self.due.tick) >= STALL {
                 self.cx.links.listen_from(now.mono);
             }

@@ -131,8 +131,11 @@ impl Host {
 
     // ---- leaders -----------------------------------------------------------------------------------------------
 
-    pub(super) fn leadership_changed(&mut self, shard: ShardId) {
+    pub(super) fn leadership_changed(&mut self, shard: ShardId, now: Now) {
         if self.cx.learn_own_role(shard) {
+            if self.cx.leads(shard) {
+                self.age_order.began_to_lead(shard, now.mono);
+            }
             self.clients.route_changed(&mut self.cx, shard);
         }
     }

@@ -49,6 +49,9 @@ impl Host {
     /// Requests go to the replicas, and their answers come back. Returns whether anything has moved.
     fn turn(&mut self, now: Now, lost: &mut BTreeSet<NodeId>) -> bool {
         let mut has_moved = self.send_requests(now, lost);
+        for (ticket, write) in self.age_order.release(self.cx.config.node, now.mono) {
+            self.execute(now, ticket, write);
+        }
         let cx = &mut self.cx;
         cx.replicas.poll(now, cx.state.as_ref().map_or(0, |state| state.cluster_version), &mut cx.out);
         self.observing.measure_commits(cx, now);
@@ -64,7 +67,7 @@ impl Host {
             has_moved = true;
         }
         self.long_reads.take_confirmed(&mut self.cx, &answers);
-        roles.into_iter().for_each(|shard| self.leadership_changed(shard));
+        roles.into_iter().for_each(|shard| self.leadership_changed(shard, now));
         answers.drain(..).for_each(|(shard, ticket, answer)| self.return_answer(now, shard, ticket, answer));
         self.answers = answers;
         has_moved |= self.clients.advance(&mut self.cx, now);
@@ -106,6 +109,13 @@ impl Host {
             return;
         }
         self.observing.tracer.begin(Stage::Leader, r.shard, ticket, &r.body, now.mono);
+        self.age_order.note_time(self.due.tick, now.mono);
+        if let Some(request) = self.age_order.pass(ticket, r, now) {
+            self.execute(now, ticket, request);
+        }
+    }
+
+    fn execute(&mut self, now: Now, ticket @ Ticket { origin, process, .. }: Ticket, r: Request) {
         if self.cx.lineage.end(r.shard).is_some() {
             let answer = self.cx.state.as_ref().and_then(|state| {
                 let merge_target =
@@ -115,7 +125,7 @@ impl Host {
             return self.cx.out.host.answers.extend(answer.map(|answer| (r.shard, ticket, answer)));
         }
         match r.body {
-            RequestBody::Write { tag, ops } => {
+            RequestBody::Write { tag, ops, .. } => {
                 self.cx.replicas.write(r.shard, ticket, (tag, r.splits), ops, now, &mut self.cx.out)
             }
             RequestBody::Read { ops, room } => {
@@ -162,6 +172,7 @@ impl Host {
 
     fn return_answer(&mut self, now: Now, shard: ShardId, ticket: Ticket, answer: Answer) {
         self.cx.out.spans.extend(self.observing.tracer.end(Stage::Leader, shard, ticket, &answer, now.mono));
+        self.age_order.answered(shard, ticket, now.mono);
         // The answers to short reads keep their order. Only a log of cluster version 13 has answers that fit no frame.
         let size = answer.size();
         let is_bulky = size > MAX_FRAME_BYTES / 4 * 3

@@ -102,7 +102,7 @@ impl Host {
         self.transactions.follow_slots(has_ended);
         self.with_backups(now, |backups, cx| backups.slots_changed(cx, now));
         for child in (known..state.shards.len() as u32).map(ShardId).filter(|id| known > 0 && !has_ended(*id)) {
-            self.leadership_changed(child);
+            self.leadership_changed(child, now);
             // Its first leader is on the node of its parent's leader.
             let parent =
                 state.shard(child).and_then(|child| child.origin).map(|origin| self.cx.router.claim(origin.parent));

@@ -5,7 +5,7 @@ use crate::limits::bounded_vec;
 use bytes::Bytes;
 use crema_core::reply::{decode_outcome, encode_outcome};
 use crema_core::wire::put;
-use crema_core::{CodecError, LogIndex, NodeId, Outcome, SessionTag, ShardId, Term};
+use crema_core::{CodecError, LogIndex, NodeId, Outcome, SessionTag, ShardId, Term, WallTime};
 use serde::{Deserialize, Serialize};
 
 /// Each request and answer on the wire has a field for its shard. This is its value for [`Request::to_node`].
@@ -20,6 +20,8 @@ pub enum RequestBody {
         tag: SessionTag,
         /// Operations.
         ops: Bytes,
+        /// When the gateway got it. `None` before cluster version 17.
+        since: Option<WallTime>,
     },
     /// A linearizable read.
     Read {
@@ -138,6 +140,12 @@ enum WireBody<'a> {
         index: Option<LogIndex>,
         on_disk: bool,
     },
+    WriteSince {
+        tag: SessionTag,
+        since: WallTime,
+        #[serde(serialize_with = "as_bytes")]
+        ops: &'a [u8],
+    },
 }
 
 #[derive(Serialize, Deserialize)]
@@ -151,7 +159,8 @@ struct WireRequest<'a> {
 /// Appends a request to a frame.
 pub fn encode_request(out: &mut Vec<u8>, r: &Request) {
     let body = match &r.body {
-        RequestBody::Write { tag, ops } => WireBody::Write { tag: *tag, ops },
+        RequestBody::Write { tag, ops, since: None } => WireBody::Write { tag: *tag, ops },
+        RequestBody::Write { tag, ops, since: Some(since) } => WireBody::WriteSince { tag: *tag, since: *since, ops },
         RequestBody::Read { ops, room } => WireBody::Read { ops, room: *room },
         RequestBody::LongRead { ops, room, most } => WireBody::LongRead { ops, room: *room, most: *most },
         RequestBody::OpenSession => WireBody::OpenSession,
@@ -179,9 +188,10 @@ pub fn decode_requests(frame: &Bytes) -> Result<Vec<Request>, CodecError> {
                 splits = known;
                 continue;
             }
-            WireBody::Write { tag, ops } => {
+            WireBody::Write { tag, ops } | WireBody::WriteSince { tag, ops, .. } => {
                 crema_core::OpsRef::parse(ops)?;
-                RequestBody::Write { tag, ops: frame.slice_ref(ops) }
+                let since = if let WireBody::WriteSince { since, .. } = w.body { Some(since) } else { None };
+                RequestBody::Write { tag, ops: frame.slice_ref(ops), since }
             }
             WireBody::Read { ops, room } => RequestBody::Read { ops: checked_read(frame, ops)?, room },
             WireBody::LongRead { ops, room, most } => {

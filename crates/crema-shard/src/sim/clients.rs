@@ -134,6 +134,11 @@ impl World {
         self.input(node, HostInput::Wait(conn, token, signal));
     }
 
+    /// See [`HostInput::ClientLeft`].
+    pub fn client_left(&mut self, node: NodeId) {
+        self.input(node, HostInput::ClientLeft);
+    }
+
     /// Counts the memory of the node's clients.
     pub fn client_memory(&self, node: NodeId) -> Arc<ClientMemory> {
         self.nodes[&node].memory.clone()

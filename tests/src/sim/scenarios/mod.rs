@@ -1,5 +1,6 @@
 //! Scenarios with scripted faults and a known result, one file per topic.
 
+mod age_order;
 mod backups;
 mod blocking;
 mod clocks;

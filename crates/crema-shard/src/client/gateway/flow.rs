@@ -15,7 +15,9 @@ use crema_core::limits::{IDLE_SESSION_BYTES, MAX_POSTPONED, PLAIN_REPLY_BYTES, S
 use crema_core::mutant::{Mutant, planted};
 use crema_core::operation::cross_shard::{CrossShard, Link};
 use crema_core::operation::keys::Exists;
-use crema_core::{KeyRef, MonoTime, Op, OpError, OpsRef, Outcome, Reply, Seq, SessionId, SessionTag, encode_ops};
+use crema_core::{
+    KeyRef, MonoTime, Op, OpError, OpsRef, Outcome, Reply, Seq, SessionId, SessionTag, WallTime, encode_ops,
+};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::num::NonZeroU64;
 use std::time::Duration;
@@ -113,9 +115,9 @@ impl Flow {
         id: (Requester, Token),
         rank: Option<NonZeroU64>,
         ops: Bytes,
-        deadline: MonoTime,
+        (since, deadline): (Option<WallTime>, MonoTime),
     ) {
-        self.window.push_back(Write::new(id, rank, ops, deadline, self.splits));
+        self.window.push_back(Write::new(id, rank, ops, (since, deadline), self.splits));
     }
 
     #[inline]
@@ -199,7 +201,11 @@ impl Flow {
                 room.take(ops.len());
                 allowed = allowed.saturating_sub(ops.len());
                 self.unconfirmed_bytes = 0;
-                send(ids::of_write(self.attempt, write.seq), RequestBody::Write { tag, ops }, write.splits);
+                send(
+                    ids::of_write(self.attempt, write.seq),
+                    RequestBody::Write { tag, ops, since: write.since },
+                    write.splits,
+                );
             }
             self.sent += 1;
         }

@@ -10,7 +10,7 @@ use crate::message::{Answer, CANCELLED_AT_ONCE, Request, RequestBody};
 use crate::router::Target;
 use bytes::Bytes;
 use crema_core::extras::author::Author;
-use crema_core::{MonoTime, NodeId, ShardId};
+use crema_core::{MonoTime, NodeId, ShardId, WallTime};
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU64;
 use std::time::Duration;
@@ -32,6 +32,8 @@ pub(super) struct Flows {
     retries: u64,
     /// See [`crema_core::version::CHAIN_VERSION`].
     may_replace: bool,
+    /// For new writes. `None` while leaders would not understand it.
+    pub(super) wall_time: Option<WallTime>,
 }
 
 /// For each shard: its own requests, and those that it coordinates.
@@ -69,7 +71,7 @@ impl Flows {
         deadline: MonoTime,
     ) {
         if let Some(flow) = self.all.get_mut(to) {
-            flow.push_write(id, rank, ops, deadline);
+            flow.push_write(id, rank, ops, (self.wall_time, deadline));
         }
         self.pending.insert(to);
         self.active.insert(to);

@@ -41,7 +41,7 @@ use crate::message::{Answer, Request};
 use crate::router::Target;
 use bytes::Bytes;
 use crema_core::extras::author::Author;
-use crema_core::{Incarnation, MonoTime, NodeId, ShardId, Term};
+use crema_core::{Incarnation, MonoTime, NodeId, ShardId, Term, WallTime};
 use flow::Event;
 use flows::Flows;
 pub(crate) use huge_uploads::{KnownUploads, is_huge};
@@ -64,6 +64,12 @@ pub(crate) struct Gateway {
 
 impl Gateway {
     // ---- requests ----------------------------------------------------------------------------------------------
+
+    /// Its next writes carry this time to their leaders.
+    #[inline]
+    pub(crate) fn set_time(&mut self, now: WallTime) {
+        self.flows.wall_time = Some(now);
+    }
 
     /// Takes a request. Refuses it if the shard does not exist, or has ended.
     pub(crate) fn submit(&mut self, request: ShardRequest, done: &mut Vec<ShardResult>) {

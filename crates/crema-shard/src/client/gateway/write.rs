@@ -13,7 +13,7 @@ use crema_core::limits::PLAIN_OPS;
 use crema_core::mutant::{Mutant, planted};
 use crema_core::operation::cross_shard::CrossShard;
 use crema_core::operation::script::Refuse;
-use crema_core::{MonoTime, OpError, OpsRef, Reply, Run, encode_ops};
+use crema_core::{MonoTime, OpError, OpsRef, Reply, Run, WallTime, encode_ops};
 use std::collections::VecDeque;
 use std::iter::repeat_n;
 use std::num::NonZeroU64;
@@ -37,6 +37,8 @@ pub(super) struct Write {
     pub(super) seq: u64,
     /// How many numbers it uses.
     pub(super) numbers: u32,
+    /// See [`crate::message::RequestBody::Write`].
+    pub(super) since: Option<WallTime>,
     pub(super) deadline: MonoTime,
     pub(super) state: WriteState,
     /// That of its flow when it was routed.
@@ -90,13 +92,13 @@ impl Write {
         id: (Requester, Token),
         rank: Option<NonZeroU64>,
         ops: Bytes,
-        deadline: MonoTime,
+        (since, deadline): (Option<WallTime>, MonoTime),
         splits: u32,
     ) -> Write {
         let count = Run::of_request(&ops).map(|run| run.count);
         let (numbers, (later, replies), state) = (count.unwrap_or(1), Default::default(), WriteState::Waiting);
         let first = Member { id, rank, commands: numbers };
-        Write { first, later, replies, ops, is_run: count.is_some(), seq: 0, numbers, deadline, state, splits }
+        Write { first, later, replies, ops, is_run: count.is_some(), seq: 0, numbers, since, deadline, state, splits }
     }
 
     /// The only one, unless it is a batch.

@@ -29,7 +29,12 @@ fn request(shard: u32, id: u64, bytes: usize) -> Message {
     let ops = crema_core::encode_ops(&[set.into()]).unwrap();
     let tag =
         crema_core::SessionTag { session: crema_core::SessionId(1), seq: crema_core::Seq(id), low: crema_core::Seq(0) };
-    Message::Request(Request { shard: ShardId(shard), id, body: RequestBody::Write { tag, ops }, splits: 0 })
+    Message::Request(Request {
+        shard: ShardId(shard),
+        id,
+        body: RequestBody::Write { tag, ops, since: None },
+        splits: 0,
+    })
 }
 
 /// Both ends of a link, and what arrived: (lane, shard, request id or log index).

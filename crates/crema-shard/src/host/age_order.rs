@@ -1,0 +1,148 @@
+//! After a stall, the waiting writes of all gateways reach a leader in any order. It takes the oldest first, so that a
+//! command whose client has given up does not overtake its replacement. See `docs/design/sessions.md`.
+//!
+//! ```text
+//!   write --no older one can be on its way--> leader
+//!        \--otherwise--> held for a moment --sorted by age--> leader
+//! ```
+//!
+//! No promise depends on it: to the protocols, a held write is a delayed message.
+
+use crate::message::{Request, RequestBody, Ticket};
+use crema_core::mutant::{Mutant, planted};
+use crema_core::{MonoTime, NodeId, Now, ShardId, WallTime};
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// Clients seldom give up sooner.
+const STALL: Duration = Duration::from_millis(25);
+/// After a stall, the waiting writes arrive within this time.
+const GATHERING: Duration = Duration::from_millis(10);
+/// Gateways learn of a new leader within this time.
+const NEW_LEADER: Duration = Duration::from_millis(200);
+/// Writes wait no longer for the session of another gateway. After that, gateways send them again.
+const LONGEST_OPENING: Duration = Duration::from_secs(1);
+/// With more, all writes go on at once.
+const MAX_HELD_BYTES: usize = 1024 * 1024;
+
+/// The writes for the leaders of one node that wait for older ones.
+#[derive(Default)]
+pub(super) struct AgeOrder {
+    /// Until then, the node reads what has arrived during its own stall.
+    reads_backlog_until: MonoTime,
+    /// A client of this node has given up during that stall. Its socket does not say how old its write is.
+    has_client_left: bool,
+    /// When this node began to lead each shard, until its first late write.
+    new_leaders: BTreeMap<ShardId, MonoTime>,
+    /// Requests for sessions without an answer, and since when. Their gateways have writes that they cannot send yet.
+    openings: BTreeMap<(ShardId, NodeId), (Ticket, MonoTime)>,
+    held: BTreeMap<ShardId, Held>,
+    held_bytes: usize,
+}
+
+#[derive(Default)]
+struct Held {
+    until: MonoTime,
+    writes: Vec<(Ticket, Request)>,
+}
+
+fn sent_at(request: &Request) -> Option<WallTime> {
+    if let RequestBody::Write { since, .. } = request.body { since } else { None }
+}
+
+impl AgeOrder {
+    /// Call this before each tick, and before other inputs. A late tick shows a stall of this node.
+    #[inline]
+    pub(super) fn note_time(&mut self, tick_due: MonoTime, now: MonoTime) {
+        if now >= tick_due.after(STALL) && now >= self.reads_backlog_until {
+            (self.reads_backlog_until, self.has_client_left) = (now.after(GATHERING), false);
+        }
+    }
+
+    pub(super) fn client_left(&mut self, now: MonoTime) {
+        self.has_client_left |= now < self.reads_backlog_until;
+    }
+
+    pub(super) fn began_to_lead(&mut self, shard: ShardId, now: MonoTime) {
+        self.new_leaders.insert(shard, now);
+    }
+
+    pub(super) fn tick(&mut self, now: MonoTime) {
+        self.new_leaders.retain(|_, since| now.since(*since) < NEW_LEADER);
+        self.openings.retain(|_, (_, since)| now.since(*since) < LONGEST_OPENING);
+        self.has_client_left &= now < self.reads_backlog_until || !self.held.is_empty();
+    }
+
+    /// Returns the request, unless it is a write that must wait.
+    #[inline]
+    pub(super) fn pass(&mut self, ticket: Ticket, request: Request, now: Now) -> Option<Request> {
+        let (shard, is_backlog) = (request.shard, now.mono < self.reads_backlog_until);
+        if request.body == RequestBody::OpenSession {
+            let waited = if is_backlog { STALL.as_nanos() as u64 } else { 0 };
+            self.openings.insert((shard, ticket.origin), (ticket, MonoTime(now.mono.0.saturating_sub(waited))));
+        }
+        let Some(since) = sent_at(&request).filter(|_| !planted(Mutant::BacklogByArrival)) else {
+            return Some(request);
+        };
+        let is_late = now.wall.0.saturating_sub(since.0) >= STALL.as_millis() as u64;
+        let until = match () {
+            () if is_backlog => self.reads_backlog_until,
+            () if is_late && self.new_leaders.remove(&shard).is_some() => now.mono.after(GATHERING),
+            () if self.held.contains_key(&shard) || self.awaits_session(shard, now.mono) => now.mono,
+            () => return Some(request),
+        };
+        self.held_bytes += size_of::<(Ticket, Request)>() + request.size();
+        self.held.entry(shard).or_insert(Held { until, writes: Vec::new() }).writes.push((ticket, request));
+        None
+    }
+
+    #[inline]
+    fn awaits_session(&self, shard: ShardId, now: MonoTime) -> bool {
+        let mut openings = self.openings.range((shard, NodeId(0))..=(shard, NodeId(u64::MAX)));
+        openings.any(|(_, (_, since))| now.since(*since) >= STALL)
+    }
+
+    /// Call this for each answer of this node.
+    #[inline]
+    pub(super) fn answered(&mut self, shard: ShardId, ticket: Ticket, now: MonoTime) {
+        let Some(&(_, since)) = self.openings.get(&(shard, ticket.origin)).filter(|(open, _)| *open == ticket) else {
+            return;
+        };
+        self.openings.remove(&(shard, ticket.origin));
+        if now.since(since) >= STALL {
+            self.held.entry(shard).or_default().until = now.after(GATHERING);
+        }
+    }
+
+    /// When [`AgeOrder::release`] has something to do, unless an answer or a tick comes first.
+    pub(super) fn next_due(&self) -> Option<MonoTime> {
+        self.held
+            .iter()
+            .filter(|(shard, held)| !self.awaits_session(**shard, held.until))
+            .map(|(_, held)| held.until)
+            .min()
+    }
+
+    /// The writes that may go on, the oldest first. Those of one gateway and shard keep their order.
+    #[inline]
+    pub(super) fn release(&mut self, this: NodeId, now: MonoTime) -> Vec<(Ticket, Request)> {
+        if self.held.is_empty() {
+            return Vec::new();
+        }
+        let is_due = |(shard, held): &(&ShardId, &Held)| {
+            self.held_bytes > MAX_HELD_BYTES || held.until <= now && !self.awaits_session(**shard, held.until)
+        };
+        let shards = Vec::from_iter(self.held.iter().filter(is_due).map(|(shard, _)| *shard));
+        let (mut latest, mut writes) = (BTreeMap::new(), Vec::new());
+        for (ticket, request) in shards.iter().filter_map(|shard| self.held.remove(shard)).flat_map(|held| held.writes)
+        {
+            let since = sent_at(&request).filter(|_| ticket.origin != this || !self.has_client_left);
+            let latest = latest.entry((request.shard, ticket.origin)).or_default();
+            *latest = since.max(*latest);
+            self.held_bytes -= size_of::<(Ticket, Request)>() + request.size();
+            writes.push((*latest, ticket, request));
+        }
+        writes.sort_by_key(|(since, ..)| *since);
+        writes.into_iter().map(|(_, ticket, request)| (ticket, request)).collect()
+    }
+}
