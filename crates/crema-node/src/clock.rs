@@ -3,7 +3,7 @@
 //! **Deprecated** for other crates: use [`std::time`].
 //!
 //! Leases use CLOCK_BOOTTIME, which keeps running during suspend: afterwards, a lease must have expired. The wall clock
-//! only determines log time.
+//! determines log time, and the order of writes after a stall.
 
 #[cfg(feature = "sim")]
 use crema_core::WallTime;
@@ -18,13 +18,15 @@ const MONOTONIC: ClockId = ClockId::Boottime;
 #[cfg(not(any(target_os = "linux", target_os = "android")))]
 const MONOTONIC: ClockId = ClockId::Monotonic;
 
+const NANOS_PER_MILLI: u64 = 1_000_000;
+
 /// With it, the milliseconds of the monotonic clock begin just after those of the wall clock, until that one is set.
 static PHASE_NANOS: LazyLock<u64> = LazyLock::new(|| {
     /// Some wall clocks have only microseconds.
     const MARGIN_NANOS: i64 = 2_000;
     // A delay between the two readings makes the lead too small.
     let lead = (0..3).map(|_| wall_nanos() as i64 - boot_nanos() as i64).fold(i64::MIN, i64::max);
-    (lead - MARGIN_NANOS).rem_euclid(1_000_000) as u64
+    (lead - MARGIN_NANOS).rem_euclid(NANOS_PER_MILLI as i64) as u64
 });
 
 /// A wall clock before 1970 counts as 1970.
@@ -40,7 +42,18 @@ pub fn now() -> Now {
             wall: WallTime(wall.0 + began.elapsed().as_millis() as u64),
         };
     }
-    Now::in_phase(mono(), wall_nanos())
+    // A delay between the two readings would make the wall time too late, and keys would expire early.
+    let mut before = mono();
+    for _ in 0..3 {
+        let (wall, after) = (wall_nanos(), mono());
+        if after.0 / NANOS_PER_MILLI == before.0 / NANOS_PER_MILLI {
+            return Now::in_phase(before, wall);
+        }
+        before = after;
+    }
+    // In this order, it can only be too early.
+    let wall = wall_nanos();
+    Now::in_phase(mono(), wall)
 }
 
 fn wall_nanos() -> u64 {
