@@ -269,6 +269,23 @@ fn a_watched_key_counts_for_only_one_condition_of_a_cross_shard_request() {
 }
 
 #[test]
+fn a_transaction_executes_no_part_of_a_run_behind_a_dropped_write() {
+    for (error, written_keys) in [(OpError::ScriptsBusy, 0), (OpError::OutOfMemory, 1)] {
+        let mut r = Rig::new();
+        let incr = Op::from(IncrBy { key: key(b"k"), by: 1 });
+        let one = crate::Run::of(&incr, &mut Vec::new()).unwrap().request();
+        let three = crate::Run::join([(); 3].into_iter().filter_map(|()| crate::Run::of_request(&one)));
+        let requests = vec![
+            JobRequest { tag: tag(r.session, 1, 0), ops: encode_ops(&[incr]).unwrap(), refusal: Some(error) },
+            JobRequest { tag: tag(r.session, 2, 0), ops: three, refusal: None },
+        ];
+        let job = r.m.txn_job(Default::default(), (LogTime(T), 0), requests, Reserve::default(), Default::default());
+        r.commit(&job.run(&mut Lines, Rc::new(OnlyOwnShard)));
+        assert_eq!(r.m.keys(), written_keys, "{error:?}");
+    }
+}
+
+#[test]
 fn the_catalog_is_bounded_and_survives_a_snapshot() {
     let (mut r, source) = (Rig::new(), &vec![b' '; MAX_SOURCE_BYTES * 9 / 10]);
     let add = |n, loaded| ChangeCatalog(CatalogChange::AddScript { sha: [n; 20], source, loaded }).into();
