@@ -322,6 +322,7 @@ pub(super) fn controls() -> impl IntoIterator<Item = (&'static str, Control)> {
         Control::Load { 0: load() },
         Control::BacksUp { 0: true },
         Control::Interest { 0: InterestStep::List(crema_core::MonoTime(5_000), vec![7, 300]) },
+        Control::LagsBehindMessages {},
         Control::DiskRoom { 0: crema_shard::DiskRoom::Reserve },
     ]
 }

@@ -260,8 +260,9 @@ pub const HUNTS: [Hunt; 79] = [
 ];
 
 /// Random faults seldom meet these. A scenario or a schedule finds each.
-pub const IN_SCENARIOS: [Mutant; 59] = [
+pub const IN_SCENARIOS: [Mutant; 60] = [
     Mutant::SilentMessageLoss,
+    Mutant::SenderGoesOnSilently,
     Mutant::BacklogByArrival,
     Mutant::DropHaltsNothing,
     Mutant::ReadOvertakes,

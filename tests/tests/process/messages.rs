@@ -38,6 +38,16 @@ fn call_all(client: &mut Client, commands: &[Vec<String>]) -> Vec<Value> {
     commands.iter().map(|_| client.read().unwrap()).collect()
 }
 
+/// Returns the number of its messages.
+fn publish_burst(publisher: &mut Client, rng: &mut Rng, sent: i64) -> i64 {
+    let (count, most) = (*rng.pick(&[1, 5, 51]), *rng.pick(&SIZES));
+    let least = *rng.pick(&[0, most]);
+    let message = |number| format!("{number}:{}", "x".repeat(rng.range(least, most) as usize));
+    let burst = (sent..sent + count).map(message).map(|text| vec!["PUBLISH".to_owned(), "news".to_owned(), text]);
+    call_all(publisher, &Vec::from_iter(burst)).iter().for_each(|reply| assert!(matches!(reply, Value::Int(_))));
+    count
+}
+
 #[test]
 fn bursts_of_any_size_reach_the_subscribers_of_all_nodes() {
     let _turn = turn().unwrap();
@@ -45,14 +55,7 @@ fn bursts_of_any_size_reach_the_subscribers_of_all_nodes() {
     let (subscribers, mut rng, mut sent) = ([2, 3].map(|node| subscribe(&cluster, node)), Rng::new(1), 0);
     let mut publisher = client(&cluster, 1);
     for _ in 0..40 {
-        let (count, most) = (*rng.pick(&[1, 5, 51]), *rng.pick(&SIZES));
-        let least = *rng.pick(&[0, most]);
-        let message = |number| format!("{number}:{}", "x".repeat(rng.range(least, most) as usize));
-        let burst = (sent..sent + count).map(message).map(|text| vec!["PUBLISH".to_owned(), "news".to_owned(), text]);
-        call_all(&mut publisher, &Vec::from_iter(burst))
-            .iter()
-            .for_each(|reply| assert!(matches!(reply, Value::Int(_))));
-        sent += count;
+        sent += publish_burst(&mut publisher, &mut rng, sent);
     }
     publisher.call("PUBLISH news end").unwrap();
     for subscriber in subscribers {
@@ -85,6 +88,33 @@ fn the_messages_of_a_killed_leader_arrive_or_their_subscribers_are_disconnected(
         assert_eq!(replies.iter().find(is_missing).filter(|_| is_open), None);
         cluster.restart(leader).unwrap();
         cluster.wait_ready(std::time::Duration::from_secs(60)).unwrap();
+    }
+}
+
+#[test]
+fn bursts_under_pauses_and_kills_arrive_or_their_subscribers_are_disconnected() {
+    let _turn = turn().unwrap();
+    let mut cluster = Cluster::ready_keeping(Keeps::Memory, 3, 1, &[NO_DEADLINE]).unwrap();
+    let mut rng = Rng::new(3);
+    for (paused, kills_sender) in [(2, false), (3, false), (3, true), (2, true)] {
+        let (subscriber, mut publisher, mut sent) = (subscribe(&cluster, 2), client(&cluster, 1), 0);
+        let pause_at = rng.below(5);
+        for burst in 0..6 {
+            if burst == pause_at {
+                cluster.process(paused).signal(super::Signal::STOP).unwrap();
+            }
+            sent += publish_burst(&mut publisher, &mut rng, sent);
+        }
+        if kills_sender {
+            cluster.kill(1).unwrap();
+            cluster.restart(1).unwrap();
+        }
+        cluster.process(paused).signal(super::Signal::CONT).unwrap();
+        cluster.wait_ready(super::REPLY).unwrap();
+        client(&cluster, 1).call("PUBLISH news end").unwrap();
+        let (numbers, is_open) = subscriber.join().unwrap();
+        let count = if is_open { sent } else { numbers.len() as i64 };
+        assert_eq!(numbers, Vec::from_iter(0..count), "node {paused} paused, sender killed: {kills_sender}");
     }
 }
 

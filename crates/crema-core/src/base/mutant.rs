@@ -96,6 +96,8 @@ pub enum Mutant {
     DropHaltsNothing,
     /// A new leader does not report the messages that the last one has not delivered.
     SilentMessageLoss,
+    /// A sender acknowledges messages without a node, before that can know of it.
+    SenderGoesOnSilently,
     /// After a stall, a leader takes the waiting writes in the order of their arrival.
     BacklogByArrival,
     /// A read under a lease ignores the open writes of its connection.
@@ -286,7 +288,7 @@ pub enum Mutant {
 
 impl Mutant {
     /// All faults.
-    pub const ALL: [Mutant; 138] = [
+    pub const ALL: [Mutant; 139] = [
         Mutant::AckBeforeApply,
         Mutant::ReusedReadContext,
         Mutant::PersistAfterSend,
@@ -332,6 +334,7 @@ impl Mutant {
         Mutant::WriteAfterDrop,
         Mutant::DropHaltsNothing,
         Mutant::SilentMessageLoss,
+        Mutant::SenderGoesOnSilently,
         Mutant::BacklogByArrival,
         Mutant::LeaseReadOvertakes,
         Mutant::DelayedReadEarly,

@@ -3,13 +3,16 @@
 use crate::context::Context;
 use crate::effect::{ClientResult, Completion, Refusal};
 use crate::input::ConnId;
+use crate::links::Heard;
 use crate::links::link::Room;
-use crate::message::{Answer, Kind, NO_SHARD, NodeRequest, Offer, Ticket};
+use crate::message::{Answer, Control, Kind, NO_SHARD, NodeRequest, Offer, Ticket};
 use crate::pubsub::inbox::Inbox;
-use crate::pubsub::sender::{Publisher, Receiver, Sender};
+use crate::pubsub::sender::{Publisher, REPORT_TIME, Receiver, SILENT_AFTER, Sender};
 use crate::pubsub::silence::Silence;
 use crate::pubsub::{MAX_DELIVERIES_PER_POLL, PubSub};
 use bytes::Bytes;
+use crema_core::mutant::{Mutant, planted};
+use crema_core::version::LOST_MESSAGE_VERSION;
 use crema_core::{NodeId, Now, Outcome, Reply};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -115,7 +118,7 @@ impl Channels {
         }
         self.sender.poll(cx.config.node, rooms, now, &mut cx.requests);
         cx.out.has_more |= !self.waiting.is_empty() && !self.sender.is_full();
-        for (publisher, subscribers) in self.sender.take_finished() {
+        for (publisher, subscribers) in self.sender.take_finished(|node| needs_report(cx, node, now), now.mono) {
             match publisher {
                 Publisher::Client(conn, token, _) => {
                     let result = ClientResult::Reply(Reply::Int(subscribers));
@@ -155,16 +158,32 @@ impl Channels {
             }
         }
         let nodes = Vec::from_iter(all_nodes(cx));
-        self.sender.tick(&nodes, |node| cx.links.is_busy(node), now.mono);
+        for publisher in self.sender.tick(&nodes, |node| cx.links.is_busy(node), now.mono) {
+            if let Publisher::Client(conn, token, _) = publisher {
+                cx.out.completions.push(Completion { conn, token, result: ClientResult::Unknown, grant: None });
+            }
+        }
         self.inbox.tick(|node| nodes.iter().any(|receiver| receiver.node == node), now.mono);
         let is_member = |node| cx.state.as_ref().is_some_and(|state| state.nodes.contains_key(&node));
-        let others =
-            Vec::from_iter(nodes.into_iter().filter(|other| other.node != cx.config.node && is_member(other.node)));
+        let others = nodes.into_iter().filter(|other| other.node != cx.config.node && is_member(other.node));
+        let others = Vec::from_iter(others.map(|other| as_sender(cx, other.node, now)));
+        for node in self.sender.note_lags(now.mono) {
+            if reports_lags(cx) && cx.links.peer(node).is_some() {
+                cx.control(node, &Control::LagsBehindMessages);
+            }
+        }
         if pubsub.subscribed() != [0; 3] {
             others.iter().for_each(|other| cx.links.watch(other.node, now.mono));
         }
         if self.silence.tick(&others, now.mono) {
             pubsub.report_loss(None, &mut cx.out.deliveries);
+        }
+    }
+
+    /// See [`Control::LagsBehindMessages`].
+    pub(super) fn note_lag(&mut self, cx: &Context, sender: NodeId, now: Now) {
+        if let Some(heard) = running(cx, sender) {
+            self.silence.lags_behind(sender, heard.process, now.mono);
         }
     }
 
@@ -187,6 +206,30 @@ impl Channels {
             self.inbox.node_lost(node);
         }
     }
+}
+
+fn reports_lags(cx: &Context) -> bool {
+    cx.has_version(LOST_MESSAGE_VERSION) && !planted(Mutant::SenderGoesOnSilently)
+}
+
+/// The last process of a node, unless it is known to have ended. A closed connection alone does not show that.
+fn running(cx: &Context, node: NodeId) -> Option<&Heard> {
+    let stays = cx.state.as_ref().and_then(|state| state.nodes.get(&node)).is_some_and(|record| !record.draining);
+    let last = cx.links.heard(node).iter().max_by_key(|heard| heard.at);
+    last.filter(|heard| !heard.ended && (stays || cx.links.peer(node).is_some()))
+}
+
+/// For [`Silence`].
+fn as_sender(cx: &Context, node: NodeId, now: Now) -> Receiver {
+    let heard = running(cx, node);
+    let answers = heard.is_some_and(|heard| now.mono.since(heard.at) < SILENT_AFTER);
+    Receiver { node, process: heard.map(|heard| heard.process), answers }
+}
+
+/// Whether the node may have subscribers, and may still take this one for healthy.
+fn needs_report(cx: &Context, node: NodeId, now: Now) -> bool {
+    let is_recent = |heard: &Heard| now.mono.since(heard.at) < cx.config.timing.heartbeat_timeout + REPORT_TIME;
+    reports_lags(cx) && running(cx, node).is_some_and(is_recent)
 }
 
 pub(super) fn answer(cx: &mut Context, ticket: Ticket, reply: Reply) {

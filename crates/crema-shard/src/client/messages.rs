@@ -179,6 +179,11 @@ impl Messages {
         }
     }
 
+    /// See [`Control::LagsBehindMessages`].
+    pub(crate) fn lags_behind(&mut self, cx: &Context, sender: NodeId, now: Now) {
+        self.channels.note_lag(cx, sender, now);
+    }
+
     pub(crate) fn take_interest(&mut self, cx: &Context, from: NodeId, step: InterestStep, now: Now) {
         if uses_interests(cx) {
             self.pubsub.take_interest(from, step, &cx.config.timing, now.mono);

@@ -316,6 +316,7 @@ impl Host {
         let cx = &mut self.cx;
         match message {
             Control::Interest(step) => self.clients.messages().take_interest(cx, from, step, now),
+            Control::LagsBehindMessages => self.clients.messages().lags_behind(cx, from, now),
             Control::BacksUp(goes_on) => self.backups.note(from, goes_on, now),
             Control::AskLeaders { groups } => self.report_leaderships(from, &groups),
             Control::Leads { groups } => self.take_leaders(from, incarnation, groups),

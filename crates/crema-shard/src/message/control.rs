@@ -306,6 +306,8 @@ pub enum Control {
     Uploads(#[serde(deserialize_with = "bounded_vec::<_, _, HELD_AT_ONCE>")] Vec<crema_core::UploadProgress>),
     /// Follows each heartbeat while the sender's disk lacks room. Needs cluster version 17.
     DiskRoom(crate::DiskRoom),
+    /// The sender may acknowledge messages of clients that the receiver lacks. Needs cluster version 17.
+    LagsBehindMessages,
 }
 
 impl Control {

@@ -22,6 +22,12 @@ pub(crate) const OF_SENDER: u64 = 1 << 61;
 /// A node's next answer counts as lost after this time, or after the longer one if its link is busy.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 const BUSY_TIMEOUT: Duration = Duration::from_secs(5);
+/// A node learns that it lags after so long without an answer.
+const LAGS_AFTER: Duration = Duration::from_millis(200);
+/// A receiver doubts a sender after so long without a frame.
+pub(crate) const SILENT_AFTER: Duration = Duration::from_millis(300);
+/// Within this time, a node that lags has the report of that, or misses the heartbeats of this one.
+pub(crate) const REPORT_TIME: Duration = SILENT_AFTER.saturating_add(Duration::from_millis(100));
 /// With more unsent bytes for a node, further messages wait. A stamp must not stand behind many offers.
 const MAX_UNSENT_BYTES: usize = 256 * 1024;
 
@@ -87,6 +93,10 @@ struct Stream {
     needs_probe: bool,
     /// The last message had no path. The node's next process may have had subscribers already.
     has_skipped: bool,
+    /// The last request for which no message has waited, until the node answers it or a later one.
+    unawaited: Option<u64>,
+    /// Since when the node may lack messages that get acknowledged.
+    lags_since: Option<MonoTime>,
 }
 
 impl Stream {
@@ -98,8 +108,22 @@ impl Stream {
         if self.answers && !ids.is_empty() {
             ids.iter().for_each(|id| _ = open.entry(*id).and_modify(|message| message.missing += 1));
             self.awaited.insert(self.last_number, ids);
+        } else if !ids.is_empty() {
+            self.unawaited = Some(self.last_number);
         }
         self.last_number
+    }
+
+    /// Returns since when the node lags.
+    fn note_lag(&mut self, now: MonoTime) -> Option<MonoTime> {
+        let lags = self.unawaited.is_some() || self.silent_since.is_some_and(|since| now.since(since) >= LAGS_AFTER);
+        self.lags_since = self.lags_since.or(Some(now)).filter(|_| lags);
+        self.lags_since
+    }
+
+    /// Its open messages may be acknowledged without it.
+    fn stop_awaiting(&mut self) {
+        self.unawaited = self.unawaited.max(self.awaited.keys().next_back().copied());
     }
 }
 
@@ -134,6 +158,7 @@ impl Sender {
         let Some(process) = process else {
             let stream = self.streams.entry(node).or_default();
             (stream.last_number, stream.needs_probe, stream.has_skipped) = (stream.last_number + 1, true, true);
+            stream.unawaited = Some(stream.last_number);
             return false;
         };
         if self.streams.get(&node).is_none_or(|stream| stream.process != process) {
@@ -158,6 +183,7 @@ impl Sender {
     /// Takes a node's answer to the request with this id.
     pub(crate) fn answered(&mut self, from: NodeId, id: u64, reply: &Reply) {
         let Some(stream) = self.streams.get_mut(&from) else { return };
+        stream.unawaited.take_if(|last| *last <= id & !OF_SENDER);
         let Some(ids) = stream.awaited.remove(&(id & !OF_SENDER)) else { return };
         stream.silent_since = None;
         let subscribers = match reply {
@@ -237,11 +263,17 @@ impl Sender {
     pub(crate) fn node_lost(&mut self, node: NodeId) {
         let Some(stream) = self.streams.get_mut(&node) else { return };
         (stream.answers, stream.silent_since, stream.needs_probe) = (false, None, true);
+        stream.stop_awaiting();
         std::mem::take(&mut stream.awaited).into_values().flatten().for_each(|id| self.count_answer(id));
     }
 
-    /// `nodes` are all nodes of the cluster.
-    pub(crate) fn tick(&mut self, nodes: &[Receiver], is_busy: impl Fn(NodeId) -> bool, now: MonoTime) {
+    /// `nodes` are all nodes of the cluster. Returns the overdue publishers whose messages no node can deliver yet.
+    pub(crate) fn tick(
+        &mut self,
+        nodes: &[Receiver],
+        is_busy: impl Fn(NodeId) -> bool,
+        now: MonoTime,
+    ) -> Vec<Publisher> {
         for node in Vec::from_iter(self.streams.keys().copied()) {
             let (receiver, stream) = (nodes.iter().find(|receiver| receiver.node == node), &self.streams[&node]);
             let timeout = if is_busy(node) { BUSY_TIMEOUT } else { ANSWER_TIMEOUT };
@@ -254,16 +286,26 @@ impl Sender {
                 Some(_) => {}
             }
         }
+        let mut unknown = Vec::new();
         for message in self.open.values_mut() {
             let is_overdue = |publisher: &mut Publisher| matches!(publisher, Publisher::Client(.., at) if *at <= now);
-            self.finished.extend(message.publisher.take_if(is_overdue).map(|client| (client, message.subscribers)));
+            match message.publisher.take_if(is_overdue) {
+                Some(client) if message.needs_stamp => unknown.push(client),
+                Some(client) => {
+                    self.streams.values_mut().for_each(Stream::stop_awaiting);
+                    self.finished.push((client, message.subscribers));
+                }
+                None => {}
+            }
         }
+        unknown
     }
 
     fn watch(&mut self, node: NodeId, now: MonoTime) {
         let Some(stream) = self.streams.get_mut(&node) else { return };
         stream.silent_since = stream.silent_since.or(Some(now)).filter(|_| !stream.awaited.is_empty());
-        if std::mem::take(&mut stream.needs_probe) {
+        // Its answer can be lost, too.
+        if std::mem::take(&mut stream.needs_probe) || stream.unawaited.is_some() && stream.awaited.is_empty() {
             stream.push(NodeRequest::Stamp { last: 0, stamp: 0 }.encode(), Vec::new(), &mut self.open);
         }
     }
@@ -275,8 +317,26 @@ impl Sender {
         self.finished.retain_mut(|(publisher, _)| !is_its(publisher));
     }
 
-    /// Returns the publishers of the delivered messages, each with the number of subscribers.
-    pub(crate) fn take_finished(&mut self) -> Vec<(Publisher, i64)> {
+    /// The nodes that need a report with each tick. If this process ends, they assume a gap.
+    pub(crate) fn note_lags(&mut self, now: MonoTime) -> Vec<NodeId> {
+        self.streams.iter_mut().filter_map(|(node, stream)| stream.note_lag(now).map(|_| *node)).collect()
+    }
+
+    /// Returns the publishers of the delivered messages, each with the number of subscribers. They wait while a node may not
+    /// know that it lags, if it `needs_report`.
+    pub(crate) fn take_finished(
+        &mut self,
+        needs_report: impl Fn(NodeId) -> bool,
+        now: MonoTime,
+    ) -> Vec<(Publisher, i64)> {
+        let may_not_know = |(node, stream): (&NodeId, &mut Stream)| {
+            stream.unawaited.is_some()
+                && stream.note_lag(now).is_some_and(|since| now.since(since) < REPORT_TIME)
+                && needs_report(*node)
+        };
+        if self.finished.is_empty() || self.streams.iter_mut().any(may_not_know) {
+            return Vec::new();
+        }
         std::mem::take(&mut self.finished)
     }
 }

@@ -4,7 +4,7 @@
 //! first.
 //!
 //! ```text
-//!   heard --it is silent, or this node pauses--> in doubt --the same process speaks again--> heard
+//!   heard --silence, a lag, or our own pause---> in doubt --the same process speaks again--> heard
 //!                                                         --another one does, or none-----> a gap
 //! ```
 
@@ -45,13 +45,21 @@ enum State {
 }
 
 impl Silence {
+    /// The process reports that it goes on without this node. As after a silence, its end is a gap for a while.
+    pub(crate) fn lags_behind(&mut self, node: NodeId, process: Process, now: MonoTime) {
+        let doubt = self.doubts.entry(node).or_insert(Doubt { process, state: State::Back, since: now });
+        if doubt.process == process {
+            (doubt.state, doubt.since) = (State::Back, now);
+        }
+    }
+
     /// Takes the other nodes. Returns whether the subscribers may have missed messages.
     pub(crate) fn tick(&mut self, nodes: &[Receiver], now: MonoTime) -> bool {
         let find = |node| nodes.iter().find(|other| other.node == node);
         let has_paused = now.since(std::mem::replace(&mut self.ticked_at, now)) >= PAUSE;
         let live = nodes.iter().filter(|other| other.answers).filter_map(|other| Some((other.node, other.process?)));
         for (node, process) in std::mem::replace(&mut self.heard, live.collect()) {
-            // A live process that closes its connection has waited for this node until its end.
+            // A live process that is known to have ended has waited for this node until then.
             if has_paused || find(node).is_some_and(|other| other.process == Some(process) && !other.answers) {
                 self.doubts.insert(node, Doubt { process, state: State::Silent, since: now });
             }

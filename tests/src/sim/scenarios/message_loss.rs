@@ -166,6 +166,33 @@ fn only_the_subscribers_of_a_message_that_ends_with_its_leader_learn_of_a_gap() 
     });
 }
 
+#[test]
+fn a_sender_that_ends_just_after_it_has_gone_on_alone_causes_a_gap() {
+    let [sender, receiver] = [NodeId(1), NodeId(2)];
+    // Only the messages stall, or all frames do and the connection breaks.
+    for kind in [Some(KIND_REQUESTS), None] {
+        finds(Mutant::SenderGoesOnSilently, |seed| {
+            let mut s = Scenario::with_options(Options { seed, ..Options::default() }, |_| {});
+            let (news, conn) = (subscribe(&mut s, receiver, "news"), s.world.connect());
+            s.run(500);
+            s.world.blocks.push(Block { from: Some(sender), to: Some(receiver), kind });
+            let asked = publish(&mut s, sender, conn, "one");
+            s.run(20);
+            if kind.is_none() {
+                s.world.isolate(sender);
+                s.world.reset(sender, receiver);
+                s.world.reset(receiver, sender);
+            }
+            assert!(replied(&s.answer(asked, 6_000)));
+            let process = s.world.identity(sender);
+            s.world.kill(sender);
+            s.world.hear_end(receiver, sender, process);
+            s.run(12_000);
+            received(&mut s, news).first().is_some_and(|text| text == MISSED)
+        });
+    }
+}
+
 fn list_channels(s: &mut Scenario, node: NodeId) -> Reply {
     let conn = s.world.connect();
     let token = s.world.pubsub(node, conn, &NodeRequest::List { kind: Kind::Channel, pattern: None }, PATIENCE);
