@@ -46,6 +46,8 @@ mod messages;
 mod observing;
 #[path = "process/operators.rs"]
 mod operators;
+#[path = "process/order.rs"]
+mod order;
 #[path = "process/partial_failures.rs"]
 mod partial_failures;
 #[path = "process/patterns.rs"]
