@@ -11,7 +11,7 @@ use crema_shard::{ClientRequest, ClientResult, ConnId, Content, NodeRequest, Rea
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-const TRACKING: NodeRequest<'static> = NodeRequest::TrackingOn { redirect: None, prefixes: None };
+const TRACKING: NodeRequest<'static> = NodeRequest::TrackingOn { redirect: None, prefixes: None, no_loop: false };
 const PATIENCE: Duration = Duration::from_secs(2);
 
 /// What a client does in its turn.

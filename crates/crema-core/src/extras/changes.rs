@@ -281,7 +281,7 @@ pub struct Batch<T> {
     pub missed: bool,
     /// The changes, in order.
     pub changes: Vec<T>,
-    /// The author of the changes from each of these positions on. Unless it is empty, it follows the encoded batch.
+    /// The author of the changes from each of these indices on. Unless it is empty, it follows the encoded batch.
     #[serde(skip)]
     pub authors: Vec<(usize, Option<Author>)>,
 }
@@ -292,9 +292,9 @@ impl<T> Batch<T> {
         Batch { next, missed, changes: Vec::new(), authors: Vec::new() }
     }
 
-    /// Of the change at this position.
-    pub fn author(&self, position: usize) -> Option<Author> {
-        self.authors[..self.authors.partition_point(|(from, _)| *from <= position)].last()?.1
+    /// Of the element of `changes` with this index.
+    pub fn author(&self, index: usize) -> Option<Author> {
+        self.authors[..self.authors.partition_point(|(from, _)| *from <= index)].last()?.1
     }
 }
 
@@ -320,7 +320,8 @@ impl<'a, T: Serialize + Deserialize<'a>> Batch<T> {
     /// The bytes are malformed.
     pub fn decode(mut bytes: &'a [u8]) -> Result<Self, CodecError> {
         let mut batch: Self = take(&mut bytes)?;
-        if bytes.first().is_some_and(|authors| *authors > 0) {
+        // An empty list is never encoded.
+        if bytes.first().is_some_and(|length| *length > 0) {
             batch.authors = take(&mut bytes)?;
         }
         if bytes.is_empty() { Ok(batch) } else { Err(CodecError::Malformed) }
@@ -536,7 +537,8 @@ impl Changes {
         &'s self,
         after: Position,
         present: Position,
-        (room, with_authors): (usize, bool),
+        room: usize,
+        with_authors: bool,
         choose: impl Fn(&'s Recorded) -> Option<T>,
     ) -> Batch<T> {
         if !self.reaches(after, present) {

@@ -50,7 +50,7 @@ pub struct Changes<'a> {
 impl Changes<'_> {
     pub(super) fn list<'s>(&self, view: View<'s>, budget: &mut Budget) -> Result<Reply, OpError> {
         let choose = |change: &'s Recorded| change.as_change(self.db, self.prefix);
-        let batch = batch(view, self.slot, self.after, (budget.room(), false), choose).encode();
+        let batch = batch(view, self.slot, self.after, budget.room(), false, choose).encode();
         budget.take_found(batch.len());
         Ok(Reply::Bulk(batch.into()))
     }
@@ -115,7 +115,7 @@ impl Events {
     pub(super) fn list<'s>(&self, view: View<'s>, budget: &mut Budget) -> Result<Reply, OpError> {
         let choose = |change: &'s Recorded| Some(change.as_event());
         let with_authors = self.tracker != 0 && view.extras.version.at_least(AUTHOR_VERSION);
-        let batch = batch(view, self.slot, self.after, (budget.room(), with_authors), choose).encode();
+        let batch = batch(view, self.slot, self.after, budget.room(), with_authors, choose).encode();
         budget.take_found(batch.len());
         Ok(Reply::Bulk(batch.into()))
     }
@@ -152,12 +152,13 @@ fn batch<'s, T>(
     view: View<'s>,
     slot: Slot,
     after: Position,
-    (room, with_authors): (usize, bool),
+    room: usize,
+    with_authors: bool,
     choose: impl Fn(&'s Recorded) -> Option<T>,
 ) -> Batch<T> {
     let own = &view.extras.changes;
     match is_first(view, slot).then_some((own, view.position)).or_else(|| own.of_absorbed(slot, after)) {
-        Some((changes, present)) => changes.batch(after, present, (room, with_authors), choose),
+        Some((changes, present)) => changes.batch(after, present, room, with_authors, choose),
         None => Batch::empty(after, true),
     }
 }

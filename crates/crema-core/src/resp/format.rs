@@ -24,8 +24,9 @@ pub fn reply(out: &mut BytesMut, proto: Proto, reply: &Reply, format: Format, na
             if let Some(error) = fields.iter().find(|field| field.is_error()) {
                 return self::reply(out, proto, error, Format::Plain, name);
             }
+            let (engines, running) = (&fields[0], &fields[1]);
             map(out, proto, 2);
-            for (key, field) in [("running_script", &fields[1]), ("engines", &fields[0])] {
+            for (key, field) in [("running_script", running), ("engines", engines)] {
                 bulk(out, key.as_bytes());
                 self::reply(out, proto, field, Format::Plain, name);
             }

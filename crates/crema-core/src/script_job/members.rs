@@ -152,9 +152,9 @@ pub(super) struct Member {
     pub(super) write_set: Option<ShardWriteSet>,
     /// The encoded operations that have changed the write set.
     pub(super) effects: Vec<u8>,
-    /// The last one that they name.
+    /// The last one that `effects` names.
     pub(super) author: Option<Author>,
-    /// What they have taken.
+    /// What the effects have taken.
     pub(super) work: usize,
     /// Bytes of a write set on another node.
     pub(super) used_elsewhere: u64,

@@ -55,6 +55,7 @@ impl<'r> Together<'r> {
         let (mut all, mut sessions) = (all.into_iter(), start.sessions.clone());
         let reply = |&(request, count): &(&JobRequest, usize)| {
             if start.names_authors {
+                // The reply to its `SetAuthor`.
                 all.next();
             }
             let reply = if count == 1 { all.next()? } else { Reply::Array(all.by_ref().take(count).collect()) };

@@ -467,7 +467,7 @@ impl WriteSet {
             Some(write_set) if !is_hidden => self.execute_on(write_set, op),
             _ => (Ok(Reply::Ok), 1),
         };
-        self.record(member, (op, self.author.get()), work);
+        self.record(member, op, self.author.get(), work);
         reply.unwrap_or_else(|error| self.refuse(error))
     }
 
@@ -483,7 +483,7 @@ impl WriteSet {
     }
 
     #[inline]
-    fn record(&self, member: &mut Member, (op, author): (Op<'_>, Option<Author>), work: usize) {
+    fn record(&self, member: &mut Member, op: Op<'_>, author: Option<Author>, work: usize) {
         if work > 0 {
             let before = member.effects.len();
             if let Some(author) = author.filter(|author| member.author.replace(*author) != Some(*author)) {
@@ -617,7 +617,7 @@ impl WriteSet {
                     self.execute_here(owner, op)
                 }
                 (_, Some(owner)) => {
-                    parcels.push(owner, Packed { at: replies.len(), op, author: self.author.get() });
+                    parcels.push(owner, ParcelOp { at: replies.len(), op, author: self.author.get() });
                     Reply::Error(OpError::ScriptKilled)
                 }
             };
@@ -635,8 +635,8 @@ impl WriteSet {
             return;
         }
         self.tally.borrow_mut().round_trips += 1;
-        let block = |(owner, ops): (&usize, &Vec<Packed<'_>>)| {
-            let ops = Vec::from_iter(ops.iter().map(|packed| packed.op));
+        let block = |(owner, ops): (&usize, &Vec<ParcelOp<'_>>)| {
+            let ops = Vec::from_iter(ops.iter().map(|item| item.op));
             let block = encode_each(&ops).ok().filter(|block| block.len() <= self.max_effects_bytes())?;
             Some((self.members.borrow_mut().touch(*owner).shard, block))
         };
@@ -649,9 +649,9 @@ impl WriteSet {
             }
             let member = &mut members.all[owner];
             let effects_before = member.effects.len();
-            for (Packed { at, op, author }, (reply, work)) in ops.into_iter().zip(executed.replies) {
+            for (ParcelOp { at, op, author }, (reply, work)) in ops.into_iter().zip(executed.replies) {
                 self.speculation.iter().for_each(|speculation| speculation.spend(work));
-                self.record(member, (op, author), work);
+                self.record(member, op, author, work);
                 self.count_reply(&reply, reply_bytes);
                 replies[at] = reply;
             }
@@ -694,7 +694,7 @@ impl WriteSets for WriteSet {
 }
 
 /// An operation in a parcel.
-struct Packed<'o> {
+struct ParcelOp<'o> {
     /// The place of its reply.
     at: usize,
     op: Op<'o>,
@@ -704,7 +704,7 @@ struct Packed<'o> {
 /// Operations for write sets on other nodes.
 #[derive(Default)]
 struct Parcels<'o> {
-    by_member: BTreeMap<usize, Vec<Packed<'o>>>,
+    by_member: BTreeMap<usize, Vec<ParcelOp<'o>>>,
     count: usize,
     bytes: usize,
     /// Most operations on whole databases in one parcel.
@@ -719,11 +719,11 @@ impl<'o> Parcels<'o> {
                 && self.bytes + op.check().unwrap_or(0) <= ROUND_TRIP_BYTES
     }
 
-    fn push(&mut self, member: usize, packed @ Packed { op, .. }: Packed<'o>) {
+    fn push(&mut self, member: usize, item @ ParcelOp { op, .. }: ParcelOp<'o>) {
         let ops = self.by_member.entry(member).or_default();
-        ops.push(packed);
+        ops.push(item);
         if op.is_slow() {
-            self.slow = self.slow.max(ops.iter().filter(|packed| packed.op.is_slow()).count());
+            self.slow = self.slow.max(ops.iter().filter(|item| item.op.is_slow()).count());
         }
         (self.count, self.bytes) = (self.count + 1, self.bytes + op.check().unwrap_or(0));
     }

@@ -54,7 +54,7 @@ impl OpenConn {
     /// Its client waits no longer for its open writes.
     pub(crate) fn client_left(&self) {
         self.client.closed.has_client_left.store(true, Ordering::Relaxed);
-        // If the channel is full, the driver is awake and checks `closed` in its next round.
+        // Only to wake the driver. If the channel is full, it is awake.
         let _ = self.client.inputs.try_send(Input::Client(ClientInput::Closed));
     }
     /// Its id.

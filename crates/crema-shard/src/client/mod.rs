@@ -130,7 +130,7 @@ impl Clients {
     #[inline]
     fn note_time(&mut self, cx: &Context, now: Now) {
         if cx.has_version(WRITE_AGE_VERSION) {
-            self.gateway.set_time(now.wall);
+            self.gateway.set_wall_time(now.wall);
         }
     }
 

@@ -212,7 +212,7 @@ impl Disk {
         }
     }
 
-    /// Whether the node's disk is.
+    /// Whether the node's disk is full.
     pub(super) fn is_full(&self) -> bool {
         self.0.as_ref().is_some_and(|disk| disk.rule.room.is_full())
     }

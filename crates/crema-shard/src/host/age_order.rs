@@ -1,5 +1,5 @@
 //! After a stall, the waiting writes of all gateways reach a leader in any order. It takes the oldest first, so that a
-//! command whose client has given up does not overtake its replacement. See `docs/design/sessions.md`.
+//! command whose client has given up runs before its replacement. See `docs/design/sessions.md`.
 //!
 //! ```text
 //!   write --no older one can be on its way--> leader
@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// Clients seldom give up sooner.
-const STALL: Duration = Duration::from_millis(25);
+const SORT_AFTER: Duration = Duration::from_millis(25);
 /// After a stall, the waiting writes arrive within this time.
 const GATHERING: Duration = Duration::from_millis(10);
 /// Gateways learn of a new leader within this time.
@@ -46,15 +46,15 @@ struct Held {
     writes: Vec<(Ticket, Request)>,
 }
 
-fn sent_at(request: &Request) -> Option<WallTime> {
+fn received_at(request: &Request) -> Option<WallTime> {
     if let RequestBody::Write { since, .. } = request.body { since } else { None }
 }
 
 impl AgeOrder {
     /// Call this before each tick, and before other inputs. A late tick shows a stall of this node.
     #[inline]
-    pub(super) fn note_time(&mut self, tick_due: MonoTime, now: MonoTime) {
-        if now >= tick_due.after(STALL) && now >= self.reads_backlog_until {
+    pub(super) fn detect_stall(&mut self, tick_due: MonoTime, now: MonoTime) {
+        if now >= tick_due.after(SORT_AFTER) && now >= self.reads_backlog_until {
             (self.reads_backlog_until, self.has_client_left) = (now.after(GATHERING), false);
         }
     }
@@ -78,13 +78,13 @@ impl AgeOrder {
     pub(super) fn pass(&mut self, ticket: Ticket, request: Request, now: Now) -> Option<Request> {
         let (shard, is_backlog) = (request.shard, now.mono < self.reads_backlog_until);
         if request.body == RequestBody::OpenSession {
-            let waited = if is_backlog { STALL.as_nanos() as u64 } else { 0 };
+            let waited = if is_backlog { SORT_AFTER.as_nanos() as u64 } else { 0 };
             self.openings.insert((shard, ticket.origin), (ticket, MonoTime(now.mono.0.saturating_sub(waited))));
         }
-        let Some(since) = sent_at(&request).filter(|_| !planted(Mutant::BacklogByArrival)) else {
+        let Some(since) = received_at(&request).filter(|_| !planted(Mutant::BacklogByArrival)) else {
             return Some(request);
         };
-        let is_late = now.wall.0.saturating_sub(since.0) >= STALL.as_millis() as u64;
+        let is_late = now.wall.0.saturating_sub(since.0) >= SORT_AFTER.as_millis() as u64;
         let until = match () {
             () if is_backlog => self.reads_backlog_until,
             () if is_late && self.new_leaders.remove(&shard).is_some() => now.mono.after(GATHERING),
@@ -99,7 +99,7 @@ impl AgeOrder {
     #[inline]
     fn awaits_session(&self, shard: ShardId, now: MonoTime) -> bool {
         let mut openings = self.openings.range((shard, NodeId(0))..=(shard, NodeId(u64::MAX)));
-        openings.any(|(_, (_, since))| now.since(*since) >= STALL)
+        openings.any(|(_, (_, since))| now.since(*since) >= SORT_AFTER)
     }
 
     /// Call this for each answer of this node.
@@ -109,7 +109,7 @@ impl AgeOrder {
             return;
         };
         self.openings.remove(&(shard, ticket.origin));
-        if now.since(since) >= STALL {
+        if now.since(since) >= SORT_AFTER {
             self.held.entry(shard).or_default().until = now.after(GATHERING);
         }
     }
@@ -136,7 +136,7 @@ impl AgeOrder {
         let (mut latest, mut writes) = (BTreeMap::new(), Vec::new());
         for (ticket, request) in shards.iter().filter_map(|shard| self.held.remove(shard)).flat_map(|held| held.writes)
         {
-            let since = sent_at(&request).filter(|_| ticket.origin != this || !self.has_client_left);
+            let since = received_at(&request).filter(|_| ticket.origin != this || !self.has_client_left);
             let latest = latest.entry((request.shard, ticket.origin)).or_default();
             *latest = since.max(*latest);
             self.held_bytes -= size_of::<(Ticket, Request)>() + request.size();

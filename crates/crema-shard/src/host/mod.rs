@@ -135,7 +135,7 @@ impl Host {
             Input::ConnectionClosed(conn) => self.clients.connection_closed(cx, now, conn),
             Input::Wait(conn, token, signal) => self.clients.signal(cx, now, (conn, token), signal),
             Input::ClientLeft => {
-                self.age_order.note_time(self.due.tick, now.mono);
+                self.age_order.detect_stall(self.due.tick, now.mono);
                 self.age_order.client_left(now.mono);
             }
             // Other nodes.
@@ -282,7 +282,7 @@ impl Host {
         let timing = self.cx.config.timing;
         let mut horizon = now.mono;
         if now.mono >= self.due.tick {
-            self.age_order.note_time(self.due.tick, now.mono);
+            self.age_order.detect_stall(self.due.tick, now.mono);
             self.age_order.tick(now.mono);
             if now.mono.since(self.due.tick) >= STALL {
                 self.cx.links.listen_from(now.mono);

@@ -109,7 +109,7 @@ impl Host {
             return;
         }
         self.observing.tracer.begin(Stage::Leader, r.shard, ticket, &r.body, now.mono);
-        self.age_order.note_time(self.due.tick, now.mono);
+        self.age_order.detect_stall(self.due.tick, now.mono);
         if let Some(request) = self.age_order.pass(ticket, r, now) {
             self.execute(now, ticket, request);
         }

@@ -73,6 +73,8 @@ pub enum NodeRequest<'a> {
         /// are added to those of its earlier requests.
         #[serde(borrow)]
         prefixes: Option<List<'a>>,
+        /// The client gets no invalidations for its own writes.
+        no_loop: bool,
     },
     /// Own node only. The client caches nothing any more.
     TrackingOff,
@@ -138,8 +140,6 @@ pub enum NodeRequest<'a> {
     },
     /// Own node only, from cluster version 17 on. WAIT and WAITAOF.
     AwaitCopies(AwaitCopies),
-    /// Own node only, and without a reply. Whether the client gets no invalidations for its own writes.
-    NoLoop(bool),
 }
 
 /// Waits until enough replicas have the acknowledged writes of some shards. Replies with the number of those beside the
@@ -266,7 +266,6 @@ impl<'a> NodeRequest<'a> {
             | NodeRequest::AwaitCopies(_)
             | NodeRequest::UnsubscribeAll
             | NodeRequest::TrackingOff
-            | NodeRequest::NoLoop(_)
             | NodeRequest::Notify(_)
             | NodeRequest::LimitCachedKeys(_)
             | NodeRequest::Change(_)

@@ -173,7 +173,7 @@ impl KeyEvents {
 
     pub(super) fn connection_closed(&mut self, conn: ConnId) {
         self.caches.stop(conn);
-        self.own_writes.hide(conn, false);
+        self.own_writes.set_no_loop(conn, false);
         self.notifications.only_own.remove(&conn);
         self.notifications.receivers.remove(&conn);
         self.waiting.retain(|(.., done)| done.conn != conn);

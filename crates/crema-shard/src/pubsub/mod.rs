@@ -155,7 +155,6 @@ impl PubSub {
     ) -> bool {
         match request {
             NodeRequest::WillRead { db, keys } => self.events.will_read(conn, (db, keys), at, deliveries),
-            NodeRequest::NoLoop(is_on) => self.events.own_writes.hide(conn, is_on),
             NodeRequest::LimitCachedKeys(most) => self.events.caches.limit_keys(most, deliveries),
             NodeRequest::PublishHere { channel, payload } => {
                 self.subscriptions.publish(Kind::Channel, channel, payload, b"", deliveries);
@@ -304,7 +303,8 @@ impl PubSub {
                     replies.extend([bulk(name), self.count(conn, *kind)]);
                 }
             }
-            NodeRequest::TrackingOn { redirect, prefixes } => {
+            NodeRequest::TrackingOn { redirect, prefixes, no_loop } => {
+                self.events.own_writes.set_no_loop(conn, *no_loop);
                 return self.events.caches.start(conn, (*redirect, *prefixes), at, deliveries);
             }
             NodeRequest::TrackingOff => {

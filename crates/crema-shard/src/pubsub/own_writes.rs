@@ -23,7 +23,7 @@ pub(super) struct OwnWrites {
 }
 
 impl OwnWrites {
-    pub(super) fn hide(&mut self, conn: ConnId, is_on: bool) {
+    pub(super) fn set_no_loop(&mut self, conn: ConnId, is_on: bool) {
         _ = if is_on { self.clients.insert(conn) } else { self.clients.remove(&conn) };
         if self.clients.is_empty() {
             self.forget();

@@ -220,9 +220,9 @@ fn a_closed_client_leaves_nothing_behind() {
 fn a_second_call_of_tracking_forgets_no_key() {
     let mut n = Node::new(&[]);
     let (first, second) = (ConnId(5), ConnId(6));
-    n.send(HERE, &NodeRequest::TrackingOn { redirect: Some(Redirect::Here(first.0)), prefixes: None });
+    n.send(HERE, &NodeRequest::TrackingOn { redirect: Some(Redirect::Here(first.0)), prefixes: None, no_loop: false });
     n.cache("k");
-    n.send(HERE, &NodeRequest::TrackingOn { redirect: Some(Redirect::Here(second.0)), prefixes: None });
+    n.send(HERE, &NodeRequest::TrackingOn { redirect: Some(Redirect::Here(second.0)), prefixes: None, no_loop: false });
     let changes = vec![KeyEvent { db: 0, event: Event::Set, key: b"k" }];
     n.report(changes);
     let expected = Delivery { conn: second, content: Content::Invalidate(Bytes::from_static(b"k")) };
@@ -390,7 +390,7 @@ fn a_pause_fails_if_a_live_node_does_not_confirm_it() {
 #[test]
 fn cached_keys_beyond_the_limit_are_invalidated() {
     let mut n = Node::new(&[]);
-    n.send(HERE, &NodeRequest::TrackingOn { redirect: None, prefixes: None });
+    n.send(HERE, &NodeRequest::TrackingOn { redirect: None, prefixes: None, no_loop: false });
     n.cache("a b c");
     for limit in [0, 3, 2] {
         n.send(HERE, &NodeRequest::LimitCachedKeys(limit));

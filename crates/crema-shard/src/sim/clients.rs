@@ -134,11 +134,6 @@ impl World {
         self.input(node, HostInput::Wait(conn, token, signal));
     }
 
-    /// See [`HostInput::ClientLeft`].
-    pub fn client_left(&mut self, node: NodeId) {
-        self.input(node, HostInput::ClientLeft);
-    }
-
     /// Counts the memory of the node's clients.
     pub fn client_memory(&self, node: NodeId) -> Arc<ClientMemory> {
         self.nodes[&node].memory.clone()
@@ -196,10 +191,10 @@ impl World {
         known.count() as u64 == self.next_voter_request
     }
 
-    /// Changes the memory for data.
-    pub fn memory_share(&mut self, node: NodeId, share: u8) {
-        self.trace.note(self.now, format!("{node:?} can use {share} parts of its memory for data"));
-        self.input(node, HostInput::MemoryShare(share));
+    /// An input of the shell that the world does not simulate, such as the share of memory.
+    pub fn shell_input(&mut self, node: NodeId, input: HostInput) {
+        self.trace.note(self.now, format!("{node:?} gets {input:?}"));
+        self.input(node, input);
     }
 
     /// Asks `from` to transfer a leadership.

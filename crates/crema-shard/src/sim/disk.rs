@@ -13,7 +13,7 @@ use super::observer::raft_body;
 use super::rng::Rng;
 use crate::group::durable::{DataInMemory, GroupRecord, Recovered};
 use crate::message::{Body, decode_envelopes};
-use crate::{CheckpointWrite, DiskSpace, Input, LogWrite, PersistBatch};
+use crate::{CheckpointChange, CheckpointWrite, DiskSpace, Input, LogWrite, PersistBatch};
 use bytes::Bytes;
 use crema_core::{ReplicaId, ShardId};
 use raft::eraftpb::{Entry, HardState, MessageType};
@@ -273,7 +273,7 @@ impl Disk {
         }
     }
 
-    pub(super) fn write_state(&mut self, w: CheckpointWrite) -> Written {
+    fn write_state(&mut self, w: CheckpointWrite) -> Written {
         if self.states_failed {
             return Written::Dead;
         }
@@ -302,7 +302,25 @@ impl Disk {
         Written::Fine
     }
 
-    pub(super) fn discard_states(&mut self, replica: ReplicaId, after: u64) {
+    /// Returns what the shell would report.
+    pub(super) fn change_checkpoint(&mut self, change: CheckpointChange) -> Option<Result<Input, DiskError>> {
+        match change {
+            CheckpointChange::Write(write @ CheckpointWrite { shard, replica, file, seq, .. }) => {
+                match self.write_state(write) {
+                    Written::Fine => Some(Ok(Input::CheckpointWritten { shard, replica, file, seq })),
+                    Written::Dropped => Some(Ok(Input::CheckpointDropped { shard, replica, file })),
+                    Written::Failed(error) => Some(Err(error)),
+                    Written::Dead => None,
+                }
+            }
+            CheckpointChange::Discard { replica, after } => {
+                self.discard_states(replica, after);
+                None
+            }
+        }
+    }
+
+    fn discard_states(&mut self, replica: ReplicaId, after: u64) {
         if !self.states_failed {
             self.files.remove(&replica);
             self.states.retain(|(of, index), _| *of != replica || *index <= after);

@@ -458,7 +458,14 @@ impl World {
                     self.input(node, HostInput::Persisted(number));
                 }
             }
-            Event::Checkpoint { node, process, change } => self.change_checkpoint(node, process, change),
+            Event::Checkpoint { node, process, change } => {
+                let running = self.nodes.get_mut(&node).filter(|n| n.process == process && n.host.is_some());
+                match running.and_then(|n| n.disk.as_mut()?.change_checkpoint(change)) {
+                    Some(Ok(report)) => self.input(node, report),
+                    Some(Err(error)) => self.disk_failed(node, error, "a checkpoint"),
+                    None => {}
+                }
+            }
             Event::Task { node, process, id, runner } => self.run_task(node, process, id, &runner),
             Event::Job { node, process, id, run } => self.run_job(node, process, id, run),
             Event::Dial { from, to, process } => self.dial(from, to, process),

@@ -1,10 +1,8 @@
 //! Starts, kills and pauses nodes, and breaks their disks.
 
-use super::disk::{Damage, Disk, DiskError, Found, Written};
+use super::disk::{Damage, Disk, DiskError, Found};
 use super::{Event, MS, SimNode, US, World};
-use crate::{
-    CheckpointChange, CheckpointWrite, ConnId, Host, HostConfig, Input as HostInput, NodeAddrs, ReadMode, Timing, Token,
-};
+use crate::{ConnId, Host, HostConfig, Input as HostInput, NodeAddrs, ReadMode, Timing, Token};
 use crema_core::{ClusterUuid, Incarnation, NodeId, Process, ShardId};
 use std::collections::BTreeSet;
 
@@ -255,22 +253,6 @@ impl World {
             used_bytes: disk.used_bytes(),
             unnamed_files: disk.unnamed_states().len(),
         })
-    }
-
-    pub(super) fn change_checkpoint(&mut self, node: NodeId, process: u64, change: CheckpointChange) {
-        let running = self.nodes.get_mut(&node).filter(|n| n.process == process && n.host.is_some());
-        let Some(disk) = running.and_then(|n| n.disk.as_mut()) else { return };
-        let write = match change {
-            CheckpointChange::Write(write) => write,
-            CheckpointChange::Discard { replica, after } => return disk.discard_states(replica, after),
-        };
-        let CheckpointWrite { shard, replica, file, seq, .. } = write;
-        match disk.write_state(write) {
-            Written::Fine => self.input(node, HostInput::CheckpointWritten { shard, replica, file, seq }),
-            Written::Failed(error) => self.disk_failed(node, error, "a checkpoint"),
-            Written::Dropped => self.input(node, HostInput::CheckpointDropped { shard, replica, file }),
-            Written::Dead => {}
-        }
     }
 
     /// The shell exits after a failed write. Until then nothing more becomes durable.

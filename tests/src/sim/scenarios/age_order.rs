@@ -20,7 +20,7 @@ fn with_sessions(seed: u64) -> Scenario {
 fn is_released(s: &mut Scenario, [taker, releaser]: [NodeId; 2], end: impl FnOnce(&mut World)) -> bool {
     let take = s.begin(taker, "set lock x nx");
     s.run(50);
-    s.world.client_left(taker);
+    s.world.shell_input(taker, crema_shard::Input::ClientLeft);
     let release = s.begin(releaser, "del lock");
     s.run(250);
     end(&mut s.world);
@@ -43,7 +43,7 @@ fn a_leader_that_has_paused_takes_the_oldest_write_first() {
 }
 
 #[test]
-fn so_does_the_next_leader() {
+fn a_new_leader_takes_the_oldest_write_first() {
     finds(Mutant::BacklogByArrival, |seed| {
         [false, true].into_iter().all(|is_swapped| {
             let mut s = with_sessions(seed);
@@ -56,14 +56,17 @@ fn so_does_the_next_leader() {
 }
 
 #[test]
-fn a_write_keeps_its_place_while_its_gateway_waits_for_a_session() {
+fn a_write_keeps_its_place_while_its_gateway_waits_for_a_session_behind_a_script() {
     finds(Mutant::BacklogByArrival, |seed| {
         let mut s = cluster(seed);
         let leader = s.leader();
         let [taker, releaser] = s.others(leader);
         assert_eq!(s.reply_to(releaser, "del lock"), ":0");
-        s.world.blocks.push(Block { from: Some(leader), to: None, kind: Some(crema_shard::message::KIND_LOG) });
-        is_released(&mut s, [taker, releaser], |world| world.blocks.clear())
+        s.world.worker = crate::sim::scripts::run_job;
+        s.world.conditions.endless_scripts = Some(SHARD);
+        s.begin(releaser, "eval return(1) 1 lock");
+        s.run(20);
+        is_released(&mut s, [taker, releaser], |world| world.conditions.endless_scripts = None)
     });
 }
 

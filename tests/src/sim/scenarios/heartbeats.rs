@@ -31,10 +31,10 @@ fn resting_nodes_send_little_and_stay_live_through_each_change() {
     let mut s = resting(1);
     let few = bytes_in_three_seconds(&mut s);
     // A node that is short of memory watches all others.
-    s.world.memory_share(GATEWAY, 1);
+    s.world.shell_input(GATEWAY, crema_shard::Input::MemoryShare(1));
     let many = bytes_in_three_seconds(&mut s);
     assert!(few > 0 && few * 10 < many, "{few} and {many} bytes");
-    s.world.memory_share(GATEWAY, crema_shard::limits::WHOLE_SHARE);
+    s.world.shell_input(GATEWAY, crema_shard::Input::MemoryShare(crema_shard::limits::WHOLE_SHARE));
     s.world.conditions.lost = 20;
     for pause in (1_500..5_000).step_by(250) {
         s.expect(GATEWAY, "k", set("v"), Reply::Ok);

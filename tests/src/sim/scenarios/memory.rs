@@ -151,7 +151,7 @@ fn a_node_short_of_memory_has_smaller_shards() {
     fill(&mut s, 300);
     let whole = of(&s.world, s.leader(), |m| m.limits().max_bytes).expect("a replica");
     let short = s.others(s.leader())[0];
-    s.world.memory_share(short, WHOLE_SHARE / 2);
+    s.world.shell_input(short, crema_shard::Input::MemoryShare(WHOLE_SHARE / 2));
     s.run(20);
     fill(&mut s, 50);
     let fits = |w: &World, max: u64| {
@@ -164,7 +164,7 @@ fn a_node_short_of_memory_has_smaller_shards() {
     s.transfer_leadership(to);
     fill(&mut s, 50);
     assert!(fits(&s.world, whole / 2));
-    s.world.memory_share(short, WHOLE_SHARE);
+    s.world.shell_input(short, crema_shard::Input::MemoryShare(WHOLE_SHARE));
     s.run(1_000);
     fill(&mut s, 300);
     s.wait(3_000, "all of it", |w| {
@@ -181,7 +181,7 @@ fn a_shard_shrinks_to_its_budget_while_writes_keep_waiting() {
     let mut open = Vec::new();
     for ms in 0..1_500 {
         if ms == 100 {
-            s.world.memory_share(leader, WHOLE_SHARE / 2);
+            s.world.shell_input(leader, crema_shard::Input::MemoryShare(WHOLE_SHARE / 2));
         }
         open.retain(|asked| {
             s.answers.get(asked).inspect(|result| assert_eq!(**result, ClientResult::Reply(Reply::Ok))).is_none()

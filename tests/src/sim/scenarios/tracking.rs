@@ -8,7 +8,7 @@ use crema_shard::NodeRequest;
 
 pub(super) fn cache(s: &mut Scenario, node: NodeId) -> ConnId {
     let conn = s.world.connect();
-    let request = NodeRequest::TrackingOn { redirect: None, prefixes: None };
+    let request = NodeRequest::TrackingOn { redirect: None, prefixes: None, no_loop: false };
     let token = s.world.pubsub(node, conn, &request, PATIENCE);
     assert_eq!(s.answer((conn, token), 1_000), Some(ClientResult::Reply(Reply::Ok)));
     s.run(100);
@@ -99,10 +99,13 @@ fn no_shard_shows_a_cross_shard_write_while_a_cache_may_have_an_old_value_of_its
 fn without_own_writes(s: &mut Scenario, node: NodeId) -> ConnId {
     let conn = s.world.connect();
     let all = crema_core::command::List::Bytes(b"\0\0\0\0");
-    let token = s.world.pubsub(node, conn, &NodeRequest::TrackingOn { redirect: None, prefixes: Some(all) }, PATIENCE);
+    let token = s.world.pubsub(
+        node,
+        conn,
+        &NodeRequest::TrackingOn { redirect: None, prefixes: Some(all), no_loop: true },
+        PATIENCE,
+    );
     assert_eq!(s.answer((conn, token), 1_000), Some(ClientResult::Reply(Reply::Ok)));
-    let report = crema_shard::client::request::Request::to_nodes(NodeRequest::NoLoop(true).encode());
-    s.world.report(node, report.of(conn, Token(u64::MAX), 0, s.world.clock(node).mono));
     conn
 }
 

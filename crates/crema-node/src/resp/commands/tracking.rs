@@ -41,11 +41,10 @@ pub(crate) fn plan(ctx: &Context<'_>, state: &mut ClientState, args: Args<'_>, o
                 Some(target) => Redirect::Here(target.conn.0),
                 None => Redirect::Elsewhere { client, user: &state.login.user.name },
             });
-            NodeRequest::TrackingOn { redirect, prefixes }.encode()
+            NodeRequest::TrackingOn { redirect, prefixes, no_loop: tracking.no_loop }.encode()
         }
         None => NodeRequest::TrackingOff.encode(),
     };
-    state.new_settings.push(NodeRequest::NoLoop(wanted.as_ref().is_some_and(|wanted| wanted.no_loop)).encode());
     state.tracking = wanted;
     Plan::Send(Request::to_nodes(request).replying("client|tracking", state.proto, Shape::One(Format::Text("OK"))))
 }

@@ -18,7 +18,7 @@ impl RunningFunctions {
         self.0.lock().expect("no panic while held")
     }
 
-    /// This thread runs the FCALL, until it drops the result.
+    /// This thread runs the FCALL, until the returned guard is dropped.
     #[cfg(feature = "scripts")]
     pub(crate) fn begin(&self, command: crema_core::command::Args<'_>, now: MonoTime) -> impl Drop + use<'_> {
         /// Each call makes a copy, so a large command is cut.

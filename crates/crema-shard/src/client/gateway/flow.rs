@@ -115,9 +115,10 @@ impl Flow {
         id: (Requester, Token),
         rank: Option<NonZeroU64>,
         ops: Bytes,
-        (since, deadline): (Option<WallTime>, MonoTime),
+        since: Option<WallTime>,
+        deadline: MonoTime,
     ) {
-        self.window.push_back(Write::new(id, rank, ops, (since, deadline), self.splits));
+        self.window.push_back(Write::new(id, rank, ops, since, deadline, self.splits));
     }
 
     #[inline]

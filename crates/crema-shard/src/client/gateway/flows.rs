@@ -71,7 +71,7 @@ impl Flows {
         deadline: MonoTime,
     ) {
         if let Some(flow) = self.all.get_mut(to) {
-            flow.push_write(id, rank, ops, (self.wall_time, deadline));
+            flow.push_write(id, rank, ops, self.wall_time, deadline);
         }
         self.pending.insert(to);
         self.active.insert(to);

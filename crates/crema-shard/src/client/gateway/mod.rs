@@ -67,7 +67,7 @@ impl Gateway {
 
     /// Its next writes carry this time to their leaders.
     #[inline]
-    pub(crate) fn set_time(&mut self, now: WallTime) {
+    pub(crate) fn set_wall_time(&mut self, now: WallTime) {
         self.flows.wall_time = Some(now);
     }
 

@@ -92,7 +92,8 @@ impl Write {
         id: (Requester, Token),
         rank: Option<NonZeroU64>,
         ops: Bytes,
-        (since, deadline): (Option<WallTime>, MonoTime),
+        since: Option<WallTime>,
+        deadline: MonoTime,
         splits: u32,
     ) -> Write {
         let count = Run::of_request(&ops).map(|run| run.count);
