@@ -4,8 +4,6 @@ use super::Group;
 use super::applying::Need;
 use super::loan::{Loan, Returned};
 use super::machine::Machine;
-use super::membership::Membership;
-use super::raft_node::Status;
 use super::snapshot_receiver::Prepared;
 use crate::effect::{Effects, Note};
 use crate::input::{JobId, TaskId};
@@ -49,7 +47,7 @@ impl Group {
         out: &mut Effects,
     ) -> Result<(), Failure> {
         if let Some(leading) = self.leading.as_mut().filter(|_| self.raft.leads()) {
-            leading.lease.committed(self.raft.committed().0, &self.raft.timing);
+            leading.lease.committed(self.raft.committed().0, self.raft.timing());
         }
         let may_lend = self.lending.least_work.is_some();
         for entry in entries {
@@ -142,15 +140,15 @@ impl Group {
             if let Machine::Lent(loan) = &mut self.state.machine {
                 loan.outline.applied.0 += 1;
             }
-            self.raft.applied_term = term;
+            self.raft.set_applied_term(term);
             self.take_progress(progress, &mut on_applied, out)?;
         }
         self.state.machine = Machine::Data(machine);
         if let Some((term, progress)) = last {
-            self.raft.applied_term = term;
+            self.raft.set_applied_term(term);
             self.take_progress(progress, &mut on_applied, out)?;
         }
-        self.raft.raw.advance_apply_to(self.state.applied().0);
+        self.raft.consensus.applied_to(self.state.applied().0);
         Ok(())
     }
 
@@ -162,7 +160,7 @@ impl Group {
     fn note_applied(&mut self, now: Now) {
         // raft-rs must not count more as applied than is durable.
         if !self.receiver.installing() {
-            self.raft.raw.advance_apply_to(self.state.applied().0);
+            self.raft.consensus.applied_to(self.state.applied().0);
         }
         self.state.catch_up(now);
     }
@@ -189,7 +187,7 @@ impl Group {
         }
         self.state.apply_by_own_clock(now);
         self.state.hide_changes(self.raft.leads());
-        self.raft.applied_term = Term(entry.term);
+        self.raft.set_applied_term(Term(entry.term));
         self.apply_members(&entry, out)?;
         // The state machine sees a change of members as an empty entry.
         let (index, data) = (LogIndex(entry.index), if is_normal { entry.data } else { Default::default() });
@@ -257,11 +255,11 @@ impl Group {
         }
         let step = ConfStep::decode(&entry.context)
             .map_err(|error| Failure(format!("entry {} changes members: {error}", entry.index)))?;
-        if Membership::apply(&mut self.raft, &step) {
+        if self.raft.change_members(&step) {
             self.members_changed();
-            if self.leads() && !self.raft.members.is_voter(self.raft.id) {
+            if self.leads() && !self.raft.members().is_voter(self.raft.id()) {
                 // Elected while a step that removes its vote was in flight (Ongaro 2014, section 4.2.2).
-                self.raft.become_follower();
+                self.raft.consensus.become_follower();
             }
             self.disk.write_members(&self.raft, entry.index, out);
             out.host.roles.push(self.shard());
@@ -271,12 +269,10 @@ impl Group {
 
     fn members_changed(&mut self) {
         let raft = &mut self.raft;
-        raft.unknown.retain(|sender| raft.members.get(sender.id).is_none());
         self.leading.iter_mut().for_each(|leading| leading.pacing.list_followers(raft));
         self.follower_lease.forget(&self.state);
         self.grants.forget_removed_holders(raft);
-        self.sender.members_changed(&raft.members);
-        raft.fix_election_timeout();
+        self.sender.members_changed(raft.members());
     }
 
     // ---- states from elsewhere ---------------------------------------------------------------------------------
@@ -293,7 +289,7 @@ impl Group {
         let Prepared { point, machine } = self.receiver.take_accepted(index, term, ready).ok_or_else(unknown)?;
         self.sender.forget_state();
         self.end_backup(BackupEnd::Lost);
-        self.raft.raw.mut_store().restore(index, term);
+        self.raft.consensus.store_mut().restore(index, term);
         let before = if self.state.is_blank { LogIndex(index) } else { self.applied() };
         match (&mut self.state.machine, machine) {
             // Freeing a million keys takes longer than a round may.
@@ -309,7 +305,9 @@ impl Group {
 
             _ => return Err(Failure("the snapshot is of another kind of group".to_owned())),
         }
-        (self.state.is_blank, self.raft.applied_term, self.raft.members) = (false, Term(term), point.members);
+        self.state.is_blank = false;
+        self.raft.set_applied_term(Term(term));
+        self.raft.replace_members(point.members);
         self.members_changed();
         out.host.roles.push(self.shard());
         Ok(before)
@@ -325,12 +323,13 @@ impl Group {
         let (missing, index) = (self.applied(), point.index);
         let (before, behind): (Vec<_>, Vec<_>) = entries.into_iter().partition(|entry| entry.index <= index);
         before.iter().try_for_each(|entry| self.apply_members(entry, out))?;
-        if self.raft.members != point.members {
+        if *self.raft.members() != point.members {
             return Err(Failure(format!("the snapshot at {index} and the log have different members")));
         }
         tracing::info!(shard = %self.shard(), index, "got the missing state from another replica");
         out.host.meta_changed |= self.shard().is_meta();
-        (self.state.machine, self.raft.applied_term) = (machine, Term(point.term));
+        self.state.machine = machine;
+        self.raft.set_applied_term(Term(point.term));
         let bytes = self.data().map_or(0, StateMachine::bytes);
         self.disk.stands_on(&self.raft, point, bytes, out);
         out.host.roles.push(self.shard());
@@ -346,7 +345,7 @@ impl Group {
             return None;
         }
         let (from, to) = (self.applied().0 + 1, self.receiver.end_wait().max(self.applied().0) + 1);
-        let withheld = self.raft.raw.raft.raft_log.slice(from, to, None, GetEntriesContext::empty(false)).ok()?;
+        let withheld = self.raft.consensus.log().slice(from, to, None, GetEntriesContext::empty(false)).ok()?;
         self.state.machine = Machine::Data(machine);
         self.disk.owe_checkpoint();
         out.host.roles.push(self.shard());
@@ -370,8 +369,8 @@ impl Group {
     /// It goes on like a member with a damaged checkpoint.
     pub(crate) fn lose_state(&mut self, out: &mut Effects) {
         self.stop_walks();
-        if self.raft.raw.raft.state != StateRole::Follower {
-            self.raft.become_follower();
+        if self.raft.consensus.role() != StateRole::Follower {
+            self.raft.consensus.become_follower();
         }
         self.receiver.withhold(self.applying.drop_waiting());
         out.garbage.extend(self.take_state().map(|state| state.table().clone() as _));
@@ -380,7 +379,7 @@ impl Group {
 
     /// Gives its state to another group, after its end.
     pub(crate) fn be_absorbed(&mut self) -> Option<Box<StateMachine>> {
-        self.raft.status = Status::Absorbed;
+        self.raft.be_absorbed();
         self.take_state()
     }
 

@@ -44,19 +44,19 @@ impl BacklogControl {
 
     /// Call this before the log is truncated. `None`: writes do not wait.
     pub(super) fn allowed(&mut self, raft: &RaftNode, outgoing: &Outgoing, now: MonoTime) -> Option<Backlog> {
-        let (member, log) = (outgoing.to.id, raft.raw.store());
+        let (member, log) = (outgoing.to.id, raft.consensus.store());
         let position = (outgoing.bytes() - outgoing.window_bytes(), raft.matched(member.0).max(self.position.1));
         if position != self.position {
             self.entry_bytes += log.bytes_behind(self.position.1) - log.bytes_behind(position.1);
             (self.position, self.moved_at) = (position, Some(now));
         }
-        let least = SNAPSHOT_LOG * raft.max_log_bytes / 8;
+        let least = SNAPSHOT_LOG * raft.max_log_bytes() / 8;
         let part =
             if outgoing.complete() { 1.0 } else { (position.0 as f64 / self.total_bytes.max(1) as f64).min(1.0) };
         let bytes = least + (((5 * least) as f64 * part) as usize).saturating_sub(self.entry_bytes / 2);
         let moves = self.moved_at.is_some_and(|at| now.since(at) < STALLED_AFTER);
         let (granted, at) = self.granted;
-        let due = granted + now.since(at).as_secs_f64() * LEAST_RATE.min(raft.max_log_bytes / 16) as f64;
+        let due = granted + now.since(at).as_secs_f64() * LEAST_RATE.min(raft.max_log_bytes() / 16) as f64;
         let granted = if std::mem::replace(&mut self.is_awaited, moves) {
             due
         } else {

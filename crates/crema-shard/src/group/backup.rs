@@ -184,7 +184,7 @@ impl BackupSource {
         let learner_waits = may.snapshot && sender.is_awaited(raft, now);
         let Some(source) = &mut self.0 else { return may };
         source.delayed_ticks += u32::from(learner_waits);
-        let has_delayed_too_long = raft.timing.tick * source.delayed_ticks > MAX_DELAY;
+        let has_delayed_too_long = raft.timing().tick * source.delayed_ticks > MAX_DELAY;
         let has_begun = !matches!(source.stage, Stage::Waiting);
         if has_delayed_too_long || sender.voter_awaits_snapshot(raft, now) || sender.is_asked() {
             self.end(state, BackupEnd::Snapshot);

@@ -160,9 +160,9 @@ impl Disk {
         out: &mut Effects,
     ) {
         let Some(disk) = &mut self.0 else { return };
-        let (replica, compact_to) = (raft.id, Some(point.index));
+        let (replica, compact_to) = (raft.id(), Some(point.index));
         (disk.start, disk.parent, disk.rule.log) = (point.index, Some(parent), DUE);
-        let record = Some(GroupRecord { shard: raft.shard, id: replica, start: Start::Born(point, parent) }.encode());
+        let record = Some(GroupRecord { shard: raft.shard(), id: replica, start: Start::Born(point, parent) }.encode());
         out.host.writes.push(LogWrite {
             replica,
             clear: true,
@@ -202,13 +202,13 @@ impl Disk {
     /// For a snapshot that arrives. It takes the place of an earlier one, or of a running checkpoint.
     pub(super) fn next_file(&mut self, raft: &RaftNode, state: &mut AppliedState, out: &mut Effects) -> Option<u64> {
         self.stop_checkpoint(state);
-        Some(self.0.as_mut()?.begin_file(raft.id, out))
+        Some(self.0.as_mut()?.begin_file(raft.id(), out))
     }
 
     /// Call this while no snapshot arrives, or waits for its installation.
     pub(super) fn drop_abandoned_file(&mut self, raft: &RaftNode, out: &mut Effects) {
         if let Some(disk) = self.0.as_mut().filter(|disk| disk.checkpoint.is_none()) {
-            disk.discard_open_file(raft.id, out);
+            disk.discard_open_file(raft.id(), out);
         }
     }
 
@@ -245,7 +245,7 @@ impl Disk {
 
     /// The replicas with logs on disk here: this one, and those not replaced yet.
     pub(crate) fn replicas(&self, raft: &RaftNode) -> Vec<ReplicaId> {
-        self.0.iter().flat_map(|d| d.supersedes.iter().copied().chain([raft.id])).collect()
+        self.0.iter().flat_map(|d| d.supersedes.iter().copied().chain([raft.id()])).collect()
     }
 
     /// Whether it re-creates its group, and its first state is not durable yet.
@@ -260,7 +260,7 @@ impl Disk {
 
     /// The first record in a new cluster.
     pub(crate) fn bootstrap_write(raft: &RaftNode, state: &AppliedState) -> LogWrite {
-        let members = raft.members.clone();
+        let members = raft.members().clone();
         let start = match &state.machine {
             Machine::Data(m) => {
                 let ShardInit { range, epoch, secret, log_time, .. } = m.init();
@@ -268,14 +268,14 @@ impl Disk {
             }
             Machine::Meta(m) => Start::NewMeta { members, state: m.state().encode() },
             Machine::Lent(_) => unreachable!("a new group has applied no entry"),
-            Machine::Missing(index) => Start::At(Point { index: index.0, term: raft.applied_term.0, members }),
+            Machine::Missing(index) => Start::At(Point { index: index.0, term: raft.applied_term().0, members }),
         };
-        let record = GroupRecord { shard: raft.shard, id: raft.id, start };
+        let record = GroupRecord { shard: raft.shard(), id: raft.id(), start };
         LogWrite {
-            replica: raft.id,
+            replica: raft.id(),
             clear: true,
             record: Some(record.encode()),
-            hard: Some(raft.raw.raft.hard_state()),
+            hard: Some(raft.consensus.hard_state()),
             compact_to: Some(BOOTSTRAP_INDEX),
             ..LogWrite::default()
         }
@@ -283,23 +283,23 @@ impl Disk {
 
     /// `installed` is the index of an installed snapshot, whose file is already durable.
     pub(super) fn write_log(&mut self, raft: &RaftNode, installed: Option<u64>, entries: &[Entry], out: &mut Effects) {
-        let (term, members) = (raft.applied_term.0, &raft.members);
+        let (term, members) = (raft.applied_term().0, raft.members());
         let Some(disk) = &mut self.0 else { return };
         let record = installed.map(|index| {
             let start = Start::At(Point { index, term, members: members.clone() });
             (disk.rule.log, disk.rule.peak, disk.start, disk.parent) = (0, 0, index, None);
             (disk.checkpoint, disk.has_open_file) = (None, false);
-            GroupRecord { shard: raft.shard, id: raft.id, start }.encode()
+            GroupRecord { shard: raft.shard(), id: raft.id(), start }.encode()
         });
         out.host.writes.push(LogWrite {
-            replica: raft.id,
+            replica: raft.id(),
             clear: installed.is_some(),
             record,
             entries: entries.to_vec(),
             // Includes the commit index, which a restart needs.
             hard: Some(match planted(Mutant::ForgottenVote) {
-                false => raft.raw.raft.hard_state(),
-                true => HardState { vote: 0, ..raft.raw.raft.hard_state() },
+                false => raft.consensus.hard_state(),
+                true => HardState { vote: 0, ..raft.consensus.hard_state() },
             }),
             compact_to: None,
             remove: false,
@@ -318,15 +318,15 @@ impl Disk {
         let Some(disk) = &mut self.0 else { return };
         disk.members_at = Some(index);
         self.write_commit(raft, out);
-        out.host.members_written.push((raft.shard, index));
+        out.host.members_written.push((raft.shard(), index));
     }
 
     /// Makes the commit of the applied entries durable. Later ones may be committed, but not written yet.
     pub(crate) fn write_commit(&self, raft: &RaftNode, out: &mut Effects) {
         let Some(disk) = &self.0 else { return };
-        let (hard, log) = (raft.raw.raft.hard_state(), &raft.raw.raft.raft_log);
+        let (hard, log) = (raft.consensus.hard_state(), raft.consensus.log());
         let hard = Some(HardState { commit: hard.commit.min(log.persisted).max(disk.recovered_commit), ..hard });
-        out.host.writes.push(LogWrite { replica: raft.id, hard, ..LogWrite::default() });
+        out.host.writes.push(LogWrite { replica: raft.id(), hard, ..LogWrite::default() });
     }
 
     /// The members at this index are durable.
@@ -381,12 +381,12 @@ impl Disk {
             return;
         }
         let index = state.applied().0;
-        let Ok(term) = raft.raw.raft.raft_log.term(index) else { return };
+        let Ok(term) = raft.consensus.log().term(index) else { return };
         let Some((head, meta_rest)) = state.machine.begin_snapshot() else { return };
-        tracing::debug!(shard = %raft.shard, index, "writing a checkpoint");
-        let (file, point) = (disk.begin_file(raft.id, out), Point { index, term, members: raft.members.clone() });
+        tracing::debug!(shard = %raft.shard(), index, "writing a checkpoint");
+        let (file, point) = (disk.begin_file(raft.id(), out), Point { index, term, members: raft.members().clone() });
         if planted(Mutant::CutBeforeState) {
-            out.host.writes.push(start_at(raft.shard, raft.id, point.clone()));
+            out.host.writes.push(start_at(raft.shard(), raft.id(), point.clone()));
         }
         let ((made, written, whole, bytes), state_bytes, log_bytes) =
             (Default::default(), disk.rule.state, disk.rule.log);
@@ -451,7 +451,7 @@ impl Disk {
         c.bytes += chunk.len() as u64;
         let (file, index, seq) = (c.file, c.point.index, c.made);
         (c.made, c.whole) = (seq + 1, last);
-        let write = CheckpointWrite { shard: raft.shard, replica: raft.id, file, index, seq, chunk, last };
+        let write = CheckpointWrite { shard: raft.shard(), replica: raft.id(), file, index, seq, chunk, last };
         out.checkpoints.push(CheckpointChange::Write(write));
     }
 
@@ -484,9 +484,9 @@ impl Disk {
         (disk.rule.file, disk.start, disk.parent) = (bytes, point.index, None);
         (disk.rule.log, disk.has_open_file) = (0, false);
         if disk.begins {
-            out.host.members_written.push((raft.shard, point.index));
+            out.host.members_written.push((raft.shard(), point.index));
         }
-        out.host.writes.push(start_at(raft.shard, raft.id, point));
+        out.host.writes.push(start_at(raft.shard(), raft.id(), point));
         disk.remove_superseded(out);
     }
 }

@@ -47,18 +47,18 @@ struct Held {
 /// Leaders of earlier versions do not wait for the caches of clients before a holder applies, and do not hear of its reads.
 fn needs_leader(raft: &RaftNode, machine: &StateMachine) -> bool {
     let limits = machine.limits();
-    !raft.version.at_least(USES_VERSION)
+    !raft.version().at_least(USES_VERSION)
         && (!machine.trackers().is_empty() || limits.max_bytes != 0 && limits.policy == LimitPolicy::Evict)
 }
 
 impl FollowerLease {
     fn may_hold_lease(raft: &RaftNode, state: &AppliedState) -> bool {
-        raft.raw.raft.state == StateRole::Follower
-            && raft.version.at_least(FOLLOWER_LEASE_VERSION)
+        raft.consensus.role() == StateRole::Follower
+            && raft.version().at_least(FOLLOWER_LEASE_VERSION)
             && !raft.cannot_serve()
             && !raft.asleep()
             && state.machine.data().is_some_and(|machine| !needs_leader(raft, machine))
-            && raft.blocks_elections_with(ReplicaId(raft.raw.raft.leader_id))
+            && raft.blocks_elections_with(ReplicaId(raft.consensus.leader()))
     }
 
     pub(super) fn is_held(&self) -> bool {
@@ -79,13 +79,13 @@ impl FollowerLease {
             self.asked = Some(now.mono);
             self.postpone_ask(raft, now.mono);
             state.machine.data().inspect(|data| data.published().count_cost(COST_IN_READS));
-            send_lease_step(raft, state, raft.raw.raft.leader_id, LeaseStep::Ask(now.mono), now, out);
+            send_lease_step(raft, state, raft.consensus.leader(), LeaseStep::Ask(now.mono), now, out);
         }
     }
 
     /// A lease survives one lost ask.
     fn postpone_ask(&mut self, raft: &RaftNode, now: MonoTime) {
-        self.next_ask = self.next_ask.max(now.after(raft.timing.lease() / 3));
+        self.next_ask = self.next_ask.max(now.after(raft.timing().lease() / 3));
     }
 
     pub(super) fn take_grant(
@@ -99,18 +99,18 @@ impl FollowerLease {
     ) {
         // After a gap, the new lease must not make a read valid that began without one.
         self.end_if_invalid(raft, state, now);
-        let (term, log) = (raft.term(), &raft.raw.raft.raft_log);
+        let (term, log) = (raft.term(), raft.consensus.log());
         let has_log = log.last_term() == term.0 && (log.last_index() >= index || planted(Mutant::GrantBeforeCatchUp));
         if self.asked.take_if(|open| *open == asked).is_none() || !has_log {
             return;
         }
-        let until = if planted(Mutant::GrantFromArrival) { now } else { asked }.after(raft.timing.lease());
+        let until = if planted(Mutant::GrantFromArrival) { now } else { asked }.after(raft.timing().lease());
         // The leader has read its clock after the ask, and rounded it down.
         let latest = LogClock::new(LogTime(log_time.saturating_add(1)), Now { mono: asked, ..Now::default() });
         let round_trip = now.since(asked);
         let held = self.held.get_or_insert(Held { term, until, latest, round_trip, last: 0, last_unknown: 0 });
         (held.until, held.latest, held.round_trip) = (until, latest, round_trip);
-        let horizon = LogTime(log_time.saturating_add(raft.timing.promise().as_millis() as u64));
+        let horizon = LogTime(log_time.saturating_add(raft.timing().promise().as_millis() as u64));
         state.machine.data().inspect(|data| data.published().tail().raise_horizon(horizon));
     }
 
@@ -135,7 +135,7 @@ impl FollowerLease {
         self.forget(state);
         // An ask with the same time would count as released.
         self.postpone_ask(raft, now.mono);
-        send_lease_step(raft, state, raft.raw.raft.leader_id, LeaseStep::Release(now.mono), now, out);
+        send_lease_step(raft, state, raft.consensus.leader(), LeaseStep::Release(now.mono), now, out);
     }
 
     /// Also the one that is on its way.
@@ -164,7 +164,7 @@ impl FollowerLease {
     pub(super) fn publish_tail(&mut self, raft: &RaftNode, state: &AppliedState, now: MonoTime) -> Option<MonoTime> {
         self.end_if_invalid(raft, state, now);
         let (held, machine) = self.held.as_mut().zip(state.machine.data())?;
-        let (log, tail, applied) = (&raft.raw.raft.raft_log, machine.published().tail(), machine.applied().0);
+        let (log, tail, applied) = (raft.consensus.log(), machine.published().tail(), machine.applied().0);
         for entry in log.entries(held.last.max(applied) + 1, None, GetEntriesContext::empty(false)).ok()? {
             if entry.entry_type != EntryType::EntryNormal || !tail.push(entry.index, &entry.data) {
                 held.last_unknown = entry.index;

@@ -55,8 +55,9 @@ impl Forks {
 
     /// `None` if this replica does not know the entry's term.
     fn entry_id(raft: &RaftNode, index: u64) -> Option<EntryId> {
-        let log = &raft.raw.raft.raft_log;
-        let term = log.term(index).ok().filter(|term| *term != 0).or_else(|| raft.raw.store().earlier_term(index))?;
+        let log = raft.consensus.log();
+        let term =
+            log.term(index).ok().filter(|term| *term != 0).or_else(|| raft.consensus.store().earlier_term(index))?;
         let is_kept = (log.first_index()..=log.last_index()).contains(&index);
         let entry = is_kept.then(|| log.slice(index, index + 1, None, GetEntriesContext::empty(false)).ok()?.pop());
         let hash = entry.flatten().map(|entry| {
@@ -67,24 +68,24 @@ impl Forks {
     }
 
     fn send_history(raft: &RaftNode, to: ReplicaId, step: impl FnOnce(EntryId) -> HistoryStep, out: &mut Effects) {
-        if raft.version.at_least(FORK_VERSION)
+        if raft.version().at_least(FORK_VERSION)
             && !planted(Mutant::ForkUnnoticed)
             && let Some(own) = Self::entry_id(raft, raft.committed().0)
         {
-            let body = Body::History { from: raft.id, to, term: raft.term(), step: step(own) };
+            let body = Body::History { from: raft.id(), to, term: raft.term(), step: step(own) };
             raft.send(to, 0, body, out);
         }
     }
 
     /// Call this before a message is stepped. An append that continues the log needs nothing.
     pub(super) fn tell_before_answer(raft: &RaftNode, m: &Message, out: &mut Effects) {
-        let log = &raft.raw.raft.raft_log;
+        let log = raft.consensus.log();
         let is_due = match m.msg_type {
             MessageType::MsgRequestVote | MessageType::MsgRequestPreVote => true,
             // A leader that knows little of our log may send a snapshot next.
-            MessageType::MsgHeartbeat => m.term < raft.raw.raft.term || m.commit < log.committed,
+            MessageType::MsgHeartbeat => m.term < raft.consensus.term() || m.commit < log.committed,
             MessageType::MsgAppend => {
-                m.term < raft.raw.raft.term || m.index < log.committed || !log.match_term(m.index, m.log_term)
+                m.term < raft.consensus.term() || m.index < log.committed || !log.match_term(m.index, m.log_term)
             }
             _ => false,
         };
@@ -131,15 +132,15 @@ impl Forks {
         };
         if raft.leads() && term <= raft.term() && lacks_it() {
             // Nothing of ours contradicts it yet. So the member may still be elected, and then nothing is lost.
-            raft.become_follower();
+            raft.consensus.become_follower();
             raft.wake();
         }
     }
 
     /// Call this on a disk that went back in time. The only voter of a group may have committed entries alone since.
     pub(super) fn give_up_if_only_voter(&mut self, raft: &RaftNode, out: &mut Effects) {
-        if raft.members.has_quorum(|voter| voter.id == raft.id) && !raft.members.learners.is_empty() {
-            for learner in &raft.members.learners {
+        if raft.members().has_quorum(|voter| voter.id == raft.id()) && !raft.members().learners.is_empty() {
+            for learner in &raft.members().learners {
                 Self::send_history(raft, learner.id, |_| HistoryStep::Differs { goes_on: false }, out);
             }
             self.give_up(raft, out);
@@ -148,7 +149,7 @@ impl Forks {
 
     fn give_up(&mut self, raft: &RaftNode, out: &mut Effects) {
         if !std::mem::replace(&mut self.is_outvoted, true) {
-            out.notes.push(Note::Outvoted { shard: raft.shard });
+            out.notes.push(Note::Outvoted { shard: raft.shard() });
         }
     }
 
@@ -164,7 +165,7 @@ impl Forks {
     fn note_fork(&mut self, raft: &mut RaftNode, member: ReplicaId, now: MonoTime, out: &mut Effects) -> &mut Other {
         raft.wake();
         if !self.differs_from(member) {
-            out.notes.extend(raft.node_of(member.0).map(|node| Note::Fork { shard: raft.shard, node }));
+            out.notes.extend(raft.node_of(member.0).map(|node| Note::Fork { shard: raft.shard(), node }));
         }
         let other = self.others.entry(member).or_default();
         other.confirmed = now;
@@ -172,19 +173,19 @@ impl Forks {
     }
 
     fn side_has_quorum(&self, raft: &RaftNode) -> bool {
-        !self.is_outvoted && raft.members.has_quorum(|voter| !self.differs_from(voter.id))
+        !self.is_outvoted && raft.members().has_quorum(|voter| !self.differs_from(voter.id))
     }
 
     fn side_goes_on(&self, raft: &RaftNode) -> bool {
-        let leader = raft.raw.raft.leader_id;
+        let leader = raft.consensus.leader();
         self.side_has_quorum(raft) && leader != raft::INVALID_ID && !self.differs_from(ReplicaId(leader))
     }
 
     /// After planned stops, each side can have a quorum of its own voters. Then the placed replicas count, and last the term.
     fn judge_fork(&mut self, raft: &RaftNode, out: &mut Effects) {
-        let placed = || raft.placed.iter().map(|member| member.id);
+        let placed = || raft.placed().iter().map(|member| member.id);
         let rivals = || placed().filter_map(|id| Some((self.others.get(&id)?.goes_on_in?, id)));
-        let own_side = (placed().filter(|id| !self.differs_from(*id)).count(), Some((raft.term(), raft.id)));
+        let own_side = (placed().filter(|id| !self.differs_from(*id)).count(), Some((raft.term(), raft.id())));
         if !self.side_has_quorum(raft) || own_side < (rivals().count(), rivals().max()) {
             self.give_up(raft, out);
         }
@@ -200,7 +201,7 @@ impl Forks {
         self.others.retain(|_, other| now.since(other.confirmed) < BELIEVED);
         if !self.others.is_empty() && now >= self.next_ask {
             self.next_ask = now.after(ASK_AGAIN);
-            for member in raft.members.all().filter(|member| member.id != raft.id) {
+            for member in raft.members().all().filter(|member| member.id != raft.id()) {
                 Self::send_history(raft, member.id, HistoryStep::Ask, out);
             }
         }

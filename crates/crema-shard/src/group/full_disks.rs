@@ -37,7 +37,7 @@ impl FullDisks {
     /// It decides which writes a leader takes.
     #[inline]
     pub(crate) fn of_majority(&self, raft: &RaftNode) -> DiskRoom {
-        self.rooms.of_majority(&raft.members)
+        self.rooms.of_majority(raft.members())
     }
 
     pub(super) fn take_size(&mut self, member: ReplicaId, bytes: u64) {
@@ -54,7 +54,7 @@ impl FullDisks {
         let would_shrink =
             || self.sizes.get(&member.id).is_some_and(|its| disk.state_bytes() < its - its / SHRUNK_PARTS);
         // A node of the better majority may have lost its replica. Then commits stall.
-        let is_needed = || raft.shard.is_meta() || room <= self.of_majority(raft) || disk.commits_stall();
+        let is_needed = || raft.shard().is_meta() || room <= self.of_majority(raft) || disk.commits_stall();
         let gets_entries = || is_needed() || room == DiskRoom::Reserve && would_shrink();
         room.is_full() && !gets_entries() && !planted(Mutant::FullFollowerGetsEntries)
     }

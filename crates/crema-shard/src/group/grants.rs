@@ -96,7 +96,7 @@ impl Grants {
                 continue;
             }
             leading.pacing.send_deferred(raft);
-            let until = now.mono.after(raft.timing.promise());
+            let until = now.mono.after(raft.timing().promise());
             let place = self.holders.iter().position(|holder| (holder.id, holder.process) == (id, process));
             let place = place.unwrap_or_else(|| {
                 self.holders.push(Holder { id, process, asked, until, known_commit: raft.committed() });
@@ -112,7 +112,7 @@ impl Grants {
                 continue;
             }
             // raft-rs can commit so far without a further acknowledgement.
-            let others = raft.raw.raft.prs().iter().filter(|(other, _)| **other != raft.id.0);
+            let others = raft.consensus.all_progress().filter(|(other, _)| **other != raft.id().0);
             let index = others.map(|(_, progress)| progress.matched).fold(raft.committed().0, u64::max);
             let index = if planted(Mutant::GrantAfterAppended) { index } else { index.max(leading.reported_early.0) };
             send_lease_step(raft, state, id.0, LeaseStep::Grant(asked, index), now, out);
@@ -126,7 +126,7 @@ impl Grants {
         !self.must_revoke(leading, id, now)
             && !Self::is_slow(leading, id, now)
             && raft.blocks_elections_with(id)
-            && raft.raw.raft.prs().get(id.0).is_some_and(keeps_up)
+            && raft.consensus.progress(id.0).is_some_and(keeps_up)
     }
 
     fn must_revoke(&self, leading: &LeaderState, id: ReplicaId, now: MonoTime) -> bool {
@@ -190,7 +190,7 @@ impl Grants {
 
     /// A removed voter has the entry that removes it, so it reads no more. And it would acknowledge no later one.
     pub(super) fn forget_removed_holders(&mut self, raft: &mut RaftNode) {
-        let members = raft.members.clone();
+        let members = raft.members().clone();
         self.bans.retain(|id, _| members.is_voter(*id));
         self.end_grants(raft, |holder| !members.is_voter(holder.id));
     }
@@ -201,7 +201,7 @@ impl Grants {
         if has_ended && raft.leads_with_all_applied() {
             self.pass_acknowledgements(raft);
             // `send` has dropped its TimeoutNow.
-            raft.repeat_timeout_now();
+            raft.consensus.repeat_timeout_now();
         }
         has_ended
     }
@@ -221,10 +221,9 @@ impl Grants {
         let limit = self.holders.iter().map(|holder| self.acknowledged(raft, holder.id.0)).min().unwrap_or(u64::MAX);
         let mut withheld = std::mem::take(&mut self.withheld);
         withheld.retain(|&from, acknowledged| {
-            let (to, term, index) = (raft.id.0, raft.raw.raft.term, limit.min(*acknowledged));
+            let (to, term, index) = (raft.id().0, raft.consensus.term(), limit.min(*acknowledged));
             if index > raft.matched(from) {
-                // An error means that it is no member any more.
-                let _ = raft.raw.step(Message {
+                raft.consensus.step(Message {
                     msg_type: MessageType::MsgAppendResponse,
                     from,
                     to,
@@ -253,6 +252,6 @@ pub(super) fn send_lease_step(
     now: Now,
     out: &mut Effects,
 ) {
-    let body = Body::Lease { from: raft.id, to: ReplicaId(to), term: raft.term(), step };
+    let body = Body::Lease { from: raft.id(), to: ReplicaId(to), term: raft.term(), step };
     raft.send(ReplicaId(to), state.stamp(now).0, body, out);
 }

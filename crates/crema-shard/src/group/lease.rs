@@ -190,7 +190,7 @@ impl Renewal {
 
     /// A leader must have applied everything that earlier leaders acknowledged.
     pub(super) fn allows_lease(&self, raft: &RaftNode) -> bool {
-        self.uses_leases() && raft.leads_with_all_applied() && raft.leadership.term == raft.term() && !raft.asleep()
+        self.uses_leases() && raft.leads_with_all_applied() && raft.leadership().term == raft.term() && !raft.asleep()
     }
 
     pub(super) fn lease_used(&mut self) {

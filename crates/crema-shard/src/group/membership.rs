@@ -18,10 +18,11 @@ pub(super) struct Membership {
 impl Membership {
     /// Sets the members that placement wants. Ignores older epochs.
     pub(super) fn set_intent(&mut self, raft: &mut RaftNode, wanted: &[Member], epoch: Epoch) {
-        if epoch < self.epoch || (epoch == self.epoch && raft.placed == wanted) {
+        if epoch < self.epoch || (epoch == self.epoch && raft.placed() == wanted) {
             return;
         }
-        (raft.placed, self.epoch) = (wanted.to_vec(), epoch);
+        raft.place(wanted);
+        self.epoch = epoch;
         // A sleeping leader would never change the members.
         if raft.asleep() && self.wants_change(raft) {
             raft.wake();
@@ -31,9 +32,9 @@ impl Membership {
     pub(super) fn set_attendance(&mut self, raft: &mut RaftNode, attendance: &Attendance) {
         let before = std::mem::replace(&mut self.attendance, attendance.clone());
         let mut has_returned = false;
-        for learner in raft.members.learners.iter().filter(|learner| before.of(learner) != Presence::Stays) {
+        for learner in raft.members().learners.clone().iter().filter(|learner| before.of(learner) != Presence::Stays) {
             // Only an answer of the new process counts for its promotion.
-            raft.raw.raft.mut_prs().get_mut(learner.id.0).into_iter().for_each(|p| p.recent_active = false);
+            raft.consensus.forget_activity(learner.id.0);
             has_returned |= attendance.of(learner) == Presence::Stays;
         }
         if raft.asleep() && (self.wants_change(raft) || has_returned && raft.leads()) {
@@ -46,47 +47,36 @@ impl Membership {
     }
 
     fn next_step(&self, raft: &RaftNode, only_demotes: bool) -> Option<ConfStep> {
-        let (wanted, Membership { epoch, attendance }) = (&raft.placed, self);
-        let stays = |id| raft.members.get(id).is_some_and(|member| attendance.of(&member) == Presence::Stays);
+        let (wanted, Membership { epoch, attendance }) = (raft.placed(), self);
+        let stays = |id| raft.members().get(id).is_some_and(|member| attendance.of(&member) == Presence::Stays);
         let (caught_up, alive) = (|id| raft.caught_up(id) && stays(id), |id| Self::answers(raft, id) && stays(id));
         let is_allowed = |step: &ConfStep| !only_demotes || step.change == ConfChangeKind::Leave;
-        raft.members.next_step(wanted, *epoch, raft.id, caught_up, alive).filter(is_allowed).or_else(|| {
-            let may_demote = raft.version.at_least(DEMOTE_VERSION) && !planted(Mutant::StopKeepsVote);
+        raft.members().next_step(wanted, *epoch, raft.id(), caught_up, alive).filter(is_allowed).or_else(|| {
+            let may_demote = raft.version().at_least(DEMOTE_VERSION) && !planted(Mutant::StopKeepsVote);
             // The table learns of a child after its birth.
-            let replicas = if wanted.is_empty() { raft.members.all().count() } else { wanted.len() };
-            let change = attendance.demotion(&raft.members, raft.id, replicas).filter(|_| may_demote)?;
-            Some(ConfStep { change, epoch: raft.members.epoch })
+            let replicas = if wanted.is_empty() { raft.members().all().count() } else { wanted.len() };
+            let change = attendance.demotion(raft.members(), raft.id(), replicas).filter(|_| may_demote)?;
+            Some(ConfStep { change, epoch: raft.members().epoch })
         })
     }
 
     /// raft-rs resets this once in each election time.
     fn answers(raft: &RaftNode, id: ReplicaId) -> bool {
-        id == raft.id || raft.raw.raft.prs().get(id.0).is_some_and(|p| p.recent_active)
+        id == raft.id() || raft.consensus.progress(id.0).is_some_and(|p| p.recent_active)
     }
 
     /// Returns whether it has proposed a step. Entries of earlier leaders must be applied first. Otherwise raft-rs
     /// silently replaces the step by an empty entry.
     pub(super) fn propose_step(&self, raft: &mut RaftNode, only_demotes: bool) -> bool {
-        if raft.raw.raft.has_pending_conf() || raft.is_transferring() || !raft.has_committed_in_term() {
+        if !raft.consensus.takes_change() {
             return false;
         }
-        let Some(step) = self.next_step(raft, only_demotes).filter(|step| raft.members.objection(step).is_none())
+        let Some(step) = self.next_step(raft, only_demotes).filter(|step| raft.members().objection(step).is_none())
         else {
             return false;
         };
         raft.postpone_sleep();
         // Refused while too much is uncommitted. The next tick tries again.
-        raft.raw.propose_conf_change(step.encode(), step.to_raft()).is_ok()
-    }
-
-    /// Applies a committed step, or refuses it as all replicas do. Returns whether the members have changed.
-    pub(super) fn apply(raft: &mut RaftNode, step: &ConfStep) -> bool {
-        let is_ignored = planted(Mutant::IgnoredConfChange) && !raft.leads();
-        if is_ignored || raft.members.objection(step).is_some() || raft.raw.apply_conf_change(&step.to_raft()).is_err()
-        {
-            return false;
-        }
-        raft.members.apply(step);
-        true
+        raft.consensus.propose_change(&step)
     }
 }

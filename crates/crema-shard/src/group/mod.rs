@@ -25,6 +25,7 @@ mod backlog;
 mod backup;
 mod checkpoint_rule;
 mod clock;
+mod consensus;
 mod disk;
 pub mod durable;
 mod follower_lease;
@@ -74,9 +75,7 @@ use crate::members::{Member, Members};
 use crate::message::{BackupEnd, BackupReport, BackupStep, Chunk, ChunkAck, ReplicaReport};
 use crate::timing::Timing;
 use crema_core::task::Runner;
-use crema_core::{
-    Epoch, LogIndex, LogTime, LogVersion, MonoTime, NodeId, Now, Published, ReplicaId, ShardId, StateMachine, Term,
-};
+use crema_core::{Epoch, LogIndex, LogTime, MonoTime, NodeId, Now, Published, ReplicaId, ShardId, StateMachine, Term};
 use durable::Recovered;
 use log_store::{BOOTSTRAP_INDEX, MemLog};
 use raft::eraftpb::HardState;
@@ -192,8 +191,7 @@ impl Group {
         let mut group = Group::new(init, log, (BOOTSTRAP_INDEX, 0), now)?;
         if first {
             // Two ticks, so that the other voters exist when it asks them.
-            let raft = &mut group.raft.raw.raft;
-            raft.election_elapsed = raft.randomized_election_timeout().saturating_sub(2);
+            group.raft.consensus.campaign_after(2);
         }
         Ok(group)
     }
@@ -205,7 +203,7 @@ impl Group {
         let hard = HardState { term: stored.term, vote: stored.vote, commit: start.index, ..HardState::default() };
         let log = MemLog::recovered(start.index, start.term, start.members.to_raft(), hard);
         let mut group = Group::new(init, log, (start.index, start.term), now)?;
-        group.promise = lease::Promise::after_restart(now.mono, &group.raft.timing);
+        group.promise = lease::Promise::after_restart(now.mono, group.raft.timing());
         group.state.clock.was_away();
         group.disk.recover(&group.state, stored);
         Ok(group)
@@ -236,8 +234,7 @@ impl Group {
         }
         group.disk.begin_at(index.0);
         // There are no other voters.
-        let raft = &mut group.raft.raw.raft;
-        raft.election_elapsed = raft.randomized_election_timeout().saturating_sub(1);
+        group.raft.consensus.campaign_after(1);
         Ok(group)
     }
 
@@ -257,8 +254,7 @@ impl Group {
         group.state.continue_clock(clock, now);
         group.disk.derive(&group.raft, point, parent, hard, out);
         if campaigns && !group.state.lacks_state() {
-            group.raft.raw.campaign()?;
-            group.raft.fix_election_timeout();
+            group.raft.consensus.campaign()?;
         }
         Ok(group)
     }
@@ -272,7 +268,7 @@ impl Group {
             init.max_log_bytes,
             &logger,
         )?;
-        raft.applied_term = Term(term);
+        raft.set_applied_term(Term(term));
         Ok(Group {
             raft,
             state: AppliedState { machine: init.machine, is_blank: false, clock: GroupClock::new(init.log_time, now) },
@@ -328,7 +324,7 @@ impl Group {
     }
 
     pub(crate) fn shard(&self) -> ShardId {
-        self.raft.shard
+        self.raft.shard()
     }
 
     pub(crate) fn term(&self) -> Term {
@@ -363,13 +359,13 @@ impl Group {
 
     /// For readers outside of the driver.
     pub fn published(&self) -> Option<&Arc<Published>> {
-        self.state.published().filter(|_| !self.state.is_blank && !self.raft.is_retired)
+        self.state.published().filter(|_| !self.state.is_blank && !self.raft.is_retired())
     }
 
     /// A new name for work on another thread.
     pub(crate) fn next_job_id(&mut self) -> JobId {
         self.last_job_number += 1;
-        JobId { shard: self.raft.shard, replica: self.raft.id, number: self.last_job_number }
+        JobId { shard: self.raft.shard(), replica: self.raft.id(), number: self.last_job_number }
     }
 
     /// Gives the shell work for another thread.
@@ -384,7 +380,8 @@ impl Group {
     /// Takes the version that the node's table names. Only a busy node defers entries. It must call
     /// [`Group::send_deferred`] within [`DEFERRAL`].
     pub(crate) fn set_node(&mut self, finalised: u32, is_busy: bool) {
-        (self.raft.version, self.is_node_busy) = (LogVersion::for_cluster(finalised), is_busy);
+        self.raft.set_version(finalised);
+        self.is_node_busy = is_busy;
         self.published().inspect(|published| published.set_version(finalised));
     }
 
@@ -483,12 +480,12 @@ impl Group {
         if self.raft.has_failed() {
             return None;
         }
-        let log = &self.raft.raw.raft.raft_log;
-        let members = if self.state.is_blank { Members::default() } else { self.raft.members.clone() };
+        let log = self.raft.consensus.log();
+        let members = if self.state.is_blank { Members::default() } else { self.raft.members().clone() };
         let Members { voters, outgoing, .. } = members;
         let last = LogIndex(log.last_index());
-        let (votes, has_state, begins) = (!self.raft.is_retired, !self.state.has_no_state(), self.state.applied());
+        let (votes, has_state, begins) = (!self.raft.is_retired(), !self.state.has_no_state(), self.state.applied());
         let last_term = Term(log.last_term());
-        Some(ReplicaReport { id: self.raft.id, voters, outgoing, last_term, last, votes, has_state, begins })
+        Some(ReplicaReport { id: self.raft.id(), voters, outgoing, last_term, last, votes, has_state, begins })
     }
 }

@@ -6,7 +6,7 @@
 //!            \-> deferred --the node's period ends, or enough bytes wait--> the others
 //! ```
 
-use super::raft_node::{MAX_INFLIGHT_MESSAGES, RaftNode};
+use super::raft_node::RaftNode;
 use crema_core::MonoTime;
 use raft::ProgressState;
 use std::time::Duration;
@@ -80,8 +80,8 @@ impl Pacing {
     /// Call this when the members change, and when a leadership begins.
     pub(super) fn list_followers(&mut self, raft: &mut RaftNode) {
         self.send_deferred(raft);
-        let own = raft.node_of(raft.id.0);
-        let mut others = Vec::from_iter(raft.members.voters.iter().filter(|voter| voter.id != raft.id));
+        let own = raft.node_of(raft.id().0);
+        let mut others = Vec::from_iter(raft.members().voters.iter().filter(|voter| voter.id != raft.id()));
         others.sort_by_key(|voter| (Some(voter.node) < own, voter.node));
         self.followers = others.iter().map(|voter| Follower { id: voter.id.0, ..Follower::default() }).collect();
     }
@@ -93,7 +93,7 @@ impl Pacing {
     /// Call this before a proposal with so many bytes.
     pub(super) fn pace(&mut self, raft: &mut RaftNode, bytes: usize, may_defer: bool, now: MonoTime) {
         let bytes = self.deferred_bytes + bytes + ENTRY_BYTES;
-        let needs_all = now < self.rests_until || raft.shard.is_meta() || raft.members.is_joint();
+        let needs_all = now < self.rests_until || raft.shard().is_meta() || raft.members().is_joint();
         if !may_defer || needs_all || bytes > MAX_DEFERRED_BYTES {
             self.send_deferred(raft);
         } else if self.has_deferred() || self.defer_slowest(raft, now) {
@@ -103,10 +103,10 @@ impl Pacing {
 
     /// Returns whether it has found followers that a majority does not need.
     fn defer_slowest(&mut self, raft: &mut RaftNode, now: MonoTime) -> bool {
-        let (followers, raft) = (&mut self.followers, &mut raft.raw.raft);
+        let (followers, consensus) = (&mut self.followers, &mut raft.consensus);
         let keeps_up = |follower: &Follower| {
-            raft.prs().get(follower.id).is_some_and(|progress| {
-                progress.state == ProgressState::Replicate && progress.next_idx > raft.raft_log.last_index()
+            consensus.progress(follower.id).is_some_and(|progress| {
+                progress.state == ProgressState::Replicate && progress.next_idx > consensus.log().last_index()
             })
         };
         let (needed, spare) = (followers.len().div_ceil(2), followers.len() / 2);
@@ -119,7 +119,7 @@ impl Pacing {
             let others = followers.iter_mut().enumerate().filter(|(_, follower)| !follower.is_deferred);
             if let Some((_, slowest)) = others.max_by_key(|(place, follower)| cost(*place, follower)) {
                 slowest.is_deferred = true;
-                raft.adjust_max_inflight_msgs(slowest.id, 0);
+                consensus.set_deferred(slowest.id, true);
             }
         }
         true
@@ -130,12 +130,12 @@ impl Pacing {
         if std::mem::take(&mut self.deferred_bytes) == 0 {
             return;
         }
-        let (leads, raft) = (raft.leads() && !raft.has_failed(), &mut raft.raw.raft);
+        let leads = raft.leads() && !raft.has_failed();
         for follower in self.followers.iter_mut().filter(|follower| follower.is_deferred) {
             follower.is_deferred = false;
-            raft.adjust_max_inflight_msgs(follower.id, MAX_INFLIGHT_MESSAGES);
-            if leads && raft.prs().get(follower.id).is_some() {
-                raft.send_append(follower.id);
+            raft.consensus.set_deferred(follower.id, false);
+            if leads {
+                raft.consensus.send_append(follower.id);
             }
         }
     }

@@ -1,26 +1,20 @@
-//! raft-rs's node, with the members behind its ids. The other parts of a group work on this.
+//! [`Consensus`], with the members behind its ids. The other parts of a group work on this.
 
 mod sleep;
 
+use super::consensus::Consensus;
 use super::log_store::MemLog;
 use crate::effect::Effects;
-use crate::limits::MAX_REPLICAS;
-use crate::members::{Member, Members};
+use crate::members::{ConfStep, Member, Members};
 use crate::message::{Answer, Body, Envelope, payload};
 use crate::timing::Timing;
 use bytes::Bytes;
 use crema_core::mutant::{Mutant, planted};
 use crema_core::{LogIndex, LogVersion, NodeId, ReplicaId, ShardId, Term};
 use raft::eraftpb::{Entry, EntryType};
-use raft::{GetEntriesContext, ProgressState, RawNode, ReadOnlyOption, StateRole};
+use raft::{GetEntriesContext, ProgressState, StateRole};
 use sleep::Sleep;
 
-const MAX_UNCOMMITTED_BYTES: u64 = 64 * 1024 * 1024;
-/// Together 2 MiB, or a gigabit per second at a round trip of 16 ms. raft-rs sends the whole window in one step while a
-/// member catches up. With 8 MiB all writers of the node waited 40 ms.
-pub(super) const MAX_MESSAGE_BYTES: u64 = 128 * 1024;
-pub(super) const MAX_INFLIGHT_MESSAGES: usize = 16;
-const MAX_COMMITTED_BYTES_PER_READY: u64 = 16 * 1024 * 1024;
 /// Entries kept although every voter has them, so that probes still match.
 const LOG_MARGIN: u64 = 64;
 /// Least entries to truncate at once.
@@ -49,7 +43,7 @@ pub struct Leadership {
 
 /// Whether a replica still works.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Status {
+enum Status {
     Running,
     /// Its state cannot be trusted, or it was replaced. It does nothing.
     Ended,
@@ -66,31 +60,37 @@ pub(super) struct Backlog {
     pub(super) bytes: usize,
 }
 
-/// The log and the role of one member of a group.
-pub struct RaftNode {
-    pub(super) shard: ShardId,
-    pub(super) id: ReplicaId,
-    pub(super) timing: Timing,
-    /// The finalised one, by the node's table.
-    pub(super) version: LogVersion,
-    pub(super) status: Status,
-    pub(super) is_retired: bool,
-    pub(super) raw: RawNode<MemLog>,
-    pub(super) max_log_bytes: usize,
+/// The members for which writes wait. Any value is valid.
+#[derive(Default)]
+pub(super) struct Awaited {
     /// The sender of snapshots sets it.
     pub(super) backlog: Option<Backlog>,
-    /// Writes wait while one of them lacks a whole log. [`super::retention`] chooses them.
-    pub(super) awaited: Vec<ReplicaId>,
+    /// Each may lack a whole log. [`super::retention`] chooses them.
+    pub(super) members: Vec<ReplicaId>,
+}
+
+/// The log and the role of one member of a group.
+pub struct RaftNode {
+    shard: ShardId,
+    id: ReplicaId,
+    timing: Timing,
+    /// The finalised one, by the node's table.
+    version: LogVersion,
+    status: Status,
+    is_retired: bool,
+    pub(super) consensus: Consensus,
+    max_log_bytes: usize,
+    pub(super) awaited: Awaited,
     /// Of the last applied entry, or of the one that is being applied.
-    pub(super) applied_term: Term,
-    pub(super) members: Members,
+    applied_term: Term,
+    members: Members,
     /// The members that placement wants.
-    pub(super) placed: Vec<Member>,
+    placed: Vec<Member>,
     /// Senders that the log does not name yet.
-    pub(super) unknown: Vec<Member>,
+    unknown: Vec<Member>,
     /// At the last [`super::Group::note_role`].
-    pub(super) leadership: Leadership,
-    pub(super) sleep: Sleep,
+    leadership: Leadership,
+    sleep: Sleep,
 }
 
 impl RaftNode {
@@ -101,45 +101,23 @@ impl RaftNode {
         max_log_bytes: usize,
         logger: &slog::Logger,
     ) -> Result<RaftNode, raft::Error> {
-        let config = raft::Config {
-            id: id.0,
-            election_tick: timing.election_ticks,
-            heartbeat_tick: timing.heartbeat_ticks,
-            applied,
-            max_size_per_msg: MAX_MESSAGE_BYTES,
-            max_inflight_msgs: MAX_INFLIGHT_MESSAGES,
-            check_quorum: true,
-            pre_vote: true,
-            min_election_tick: timing.campaign_ticks,
-            max_election_tick: timing.campaign_ticks + timing.campaign_step_ticks * 2 * MAX_REPLICAS + 1,
-            read_only_option: ReadOnlyOption::Safe,
-            skip_bcast_commit: true,
-            batch_append: true,
-            max_uncommitted_size: MAX_UNCOMMITTED_BYTES,
-            max_committed_size_per_ready: MAX_COMMITTED_BYTES_PER_READY,
-            ..raft::Config::default()
-        };
-
-        let mut node = RaftNode {
+        Ok(RaftNode {
             shard,
             id,
             timing,
             version: LogVersion::default(),
             status: Status::Running,
             is_retired: false,
-            raw: RawNode::new(&config, log, logger)?,
+            consensus: Consensus::new(id, &members, (log, applied), &timing, logger)?,
             max_log_bytes,
-            backlog: None,
-            awaited: Vec::new(),
+            awaited: Awaited::default(),
             applied_term: Term(0),
             members,
             placed: Vec::new(),
             unknown: Vec::new(),
             leadership: Leadership { term: Term(0), leader: None, leads: false },
             sleep: Sleep::default(),
-        };
-        node.fix_election_timeout();
-        Ok(node)
+        })
     }
 
     // ---- the replica -------------------------------------------------------------------------------------------
@@ -147,6 +125,10 @@ impl RaftNode {
     /// The replica's id.
     pub fn id(&self) -> ReplicaId {
         self.id
+    }
+
+    pub(super) fn shard(&self) -> ShardId {
+        self.shard
     }
 
     pub(crate) fn timing(&self) -> &Timing {
@@ -182,6 +164,20 @@ impl RaftNode {
         self.is_retired = true;
     }
 
+    /// It stops for good.
+    pub(super) fn end(&mut self) {
+        self.status = Status::Ended;
+        self.leadership = Leadership { term: self.leadership.term, leader: None, leads: false };
+    }
+
+    pub(super) fn be_absorbed(&mut self) {
+        self.status = Status::Absorbed;
+    }
+
+    pub(super) fn set_version(&mut self, finalised: u32) {
+        self.version = LogVersion::for_cluster(finalised);
+    }
+
     pub(crate) fn tune(&mut self, timing: Timing, max_log_bytes: usize) {
         (self.timing, self.max_log_bytes) = (timing, max_log_bytes);
     }
@@ -194,11 +190,11 @@ impl RaftNode {
     }
 
     pub(crate) fn leads(&self) -> bool {
-        self.raw.raft.state == StateRole::Leader
+        self.consensus.role() == StateRole::Leader
     }
 
     pub(crate) fn term(&self) -> Term {
-        Term(self.raw.raft.term)
+        Term(self.consensus.term())
     }
 
     /// Whether it leads and has applied all committed entries of earlier leaders.
@@ -208,19 +204,12 @@ impl RaftNode {
 
     /// raft-rs takes no proposals during a leader transfer.
     pub(crate) fn is_transferring(&self) -> bool {
-        self.raw.raft.lead_transferee.is_some()
-    }
-
-    /// Goes on with a transfer whose TimeoutNow was held back.
-    pub(super) fn repeat_timeout_now(&mut self) {
-        if let Some(to) = self.raw.raft.lead_transferee.filter(|to| self.matched(*to) == self.last_index().0) {
-            self.raw.raft.send_timeout_now(to);
-        }
+        self.consensus.transferee().is_some()
     }
 
     /// Whether an entry of its term is committed.
     pub(crate) fn has_committed_in_term(&self) -> bool {
-        self.raw.raft.commit_to_current_term()
+        self.consensus.has_committed_in_term()
     }
 
     pub(crate) fn not_leader(&self) -> Answer {
@@ -228,24 +217,17 @@ impl RaftNode {
             // The group may never reach this term.
             return Answer::NotLeader { leader: None, term: Term(0) };
         }
-        let id = if self.has_failed() { 0 } else { self.raw.raft.leader_id };
+        let id = if self.has_failed() { 0 } else { self.consensus.leader() };
         Answer::NotLeader { leader: if id == self.id.0 { None } else { self.node_of(id) }, term: self.term() }
     }
 
-    /// Ends a leadership or a campaign, in the same term.
-    pub(super) fn become_follower(&mut self) {
-        self.raw.raft.become_follower(self.raw.raft.term, raft::INVALID_ID);
-        self.fix_election_timeout();
-    }
-
-    /// Replaces the random timeout that raft-rs draws when the role changes. Call this after everything that may change
-    /// the role.
-    pub(super) fn fix_election_timeout(&mut self) {
-        let n = self.members.voting().count().max(1);
-        let rank = self.members.voting().filter(|v| v.id < self.id).count();
-        let turn = (rank as u64 + self.raw.raft.term) % n as u64;
-        let ticks = self.timing.campaign_ticks + self.timing.campaign_step_ticks * turn as usize;
-        self.raw.raft.set_randomized_election_timeout(ticks);
+    /// Returns the leadership before and now, if they differ.
+    #[inline]
+    pub(super) fn note_leadership(&mut self) -> Option<[Leadership; 2]> {
+        let present =
+            Leadership { term: self.term(), leader: self.node_of(self.consensus.leader()), leads: self.leads() };
+        let before = std::mem::replace(&mut self.leadership, present);
+        (before != present).then_some([before, present])
     }
 
     // ---- the members -------------------------------------------------------------------------------------------
@@ -253,6 +235,38 @@ impl RaftNode {
     /// The members by the applied log.
     pub fn members(&self) -> &Members {
         &self.members
+    }
+
+    /// Applies a committed step, or refuses it as all replicas do. Returns whether the members have changed.
+    pub(super) fn change_members(&mut self, step: &ConfStep) -> bool {
+        let is_ignored = planted(Mutant::IgnoredConfChange) && !self.leads();
+        if is_ignored || self.members.objection(step).is_some() || !self.consensus.apply_change(step) {
+            return false;
+        }
+        self.members.apply(step);
+        self.follow_members();
+        true
+    }
+
+    /// Takes those of a snapshot that raft-rs has accepted.
+    pub(super) fn replace_members(&mut self, members: Members) {
+        debug_assert!(members.get(self.id).is_some(), "the receiver has checked the snapshot");
+        self.members = members;
+        self.follow_members();
+    }
+
+    fn follow_members(&mut self) {
+        debug_assert!(!self.members.voters.is_empty(), "a group keeps a voter");
+        self.unknown.retain(|sender| self.members.get(sender.id).is_none());
+        self.consensus.follow_members(&self.members);
+    }
+
+    pub(super) fn placed(&self) -> &[Member] {
+        &self.placed
+    }
+
+    pub(super) fn place(&mut self, wanted: &[Member]) {
+        self.placed = wanted.to_vec();
     }
 
     /// Whether the group has exactly the wanted members.
@@ -296,24 +310,24 @@ impl RaftNode {
     }
 
     pub(crate) fn caught_up(&self, id: ReplicaId) -> bool {
-        let last = self.raw.raft.raft_log.last_index();
-        self.raw.raft.prs().get(id.0).is_some_and(|p| {
+        let last = self.consensus.log().last_index();
+        self.consensus.progress(id.0).is_some_and(|p| {
             p.state != ProgressState::Snapshot && p.recent_active && p.matched > 0 && p.matched + CAUGHT_UP >= last
         })
     }
 
     pub(super) fn matched(&self, id: u64) -> u64 {
-        self.raw.raft.prs().get(id).map_or(0, |progress| progress.matched)
+        self.consensus.progress(id).map_or(0, |progress| progress.matched)
     }
 
     /// Whether each member has this entry.
     pub(crate) fn all_have(&self, index: LogIndex) -> bool {
-        self.raw.raft.prs().iter().all(|(_, progress)| progress.matched >= index.0)
+        self.consensus.all_progress().all(|(_, progress)| progress.matched >= index.0)
     }
 
     /// As the leader: the voter with the shortest log, and how many committed entries it lacks.
     pub fn lag(&self) -> Option<(NodeId, u64)> {
-        let lacks = |id: ReplicaId| Some(self.committed().0.saturating_sub(self.raw.raft.prs().get(id.0)?.matched));
+        let lacks = |id: ReplicaId| Some(self.committed().0.saturating_sub(self.consensus.progress(id.0)?.matched));
         let voters = self.members.voting().filter(|_| self.leads());
         voters.filter_map(|voter| Some((voter.node, lacks(voter.id)?))).max_by_key(|(_, lag)| *lag)
     }
@@ -330,12 +344,12 @@ impl RaftNode {
     pub(super) fn majority_with(&self, node: NodeId) -> Option<ReplicaId> {
         let other = self.members.voters.iter().find(|voter| voter.node == node && voter.id != self.id)?.id;
         let is_majority = self.members.has_quorum(|voter| [self.id, other].contains(&voter.id));
-        (is_majority && !self.members.is_joint() && !self.has_unapplied_change()).then_some(other)
+        (is_majority && !self.members.is_joint() && !self.consensus.has_unapplied_change()).then_some(other)
     }
 
     /// Whether it is this replica, has that entry on its disk, and has voted for no later leader before.
     pub(crate) fn has_durable(&self, replica: ReplicaId, term: Term, index: LogIndex) -> bool {
-        let (log, is_member) = (&self.raw.raft.raft_log, (self.id, self.term()) == (replica, term));
+        let (log, is_member) = (self.consensus.log(), (self.id, self.term()) == (replica, term));
         is_member && !self.cannot_serve() && log.persisted >= index.0 && log.match_term(index.0, term.0)
     }
 
@@ -348,15 +362,15 @@ impl RaftNode {
     /// Followers would otherwise learn of a commit only with the next entry or heartbeat.
     pub(crate) fn announce_commit(&mut self) {
         if self.leads() && !self.has_failed() {
-            self.raw.raft.bcast_append();
+            self.consensus.send_append_to_all();
         }
     }
 
     /// The same for the member on one node.
     pub(crate) fn announce_commit_to(&mut self, node: NodeId) {
         let member = self.members.all().find(|member| member.node == node && member.id != self.id);
-        if let Some(id) = member.map(|member| member.id.0).filter(|id| self.raw.raft.prs().get(*id).is_some()) {
-            self.raw.raft.send_append(id);
+        if let Some(id) = member.map(|member| member.id.0) {
+            self.consensus.send_append(id);
         }
     }
 
@@ -366,7 +380,7 @@ impl RaftNode {
             return;
         }
         for id in self.members.all().filter(|v| v.node == node && v.id != self.id).map(|v| v.id.0).collect::<Vec<_>>() {
-            self.raw.report_unreachable(id);
+            self.consensus.report_unreachable(id);
         }
     }
 
@@ -374,30 +388,39 @@ impl RaftNode {
 
     /// Known committed index.
     pub fn committed(&self) -> LogIndex {
-        LogIndex(self.raw.raft.raft_log.committed)
+        LogIndex(self.consensus.log().committed)
     }
 
     /// Index of the last entry, even if truncated.
     pub fn last_index(&self) -> LogIndex {
-        LogIndex(self.raw.raft.raft_log.last_index())
+        LogIndex(self.consensus.log().last_index())
     }
 
     pub(crate) fn applied_term(&self) -> Term {
         self.applied_term
     }
 
+    pub(super) fn set_applied_term(&mut self, term: Term) {
+        debug_assert!(term >= self.applied_term, "the terms of a log never fall");
+        self.applied_term = term;
+    }
+
+    pub(super) fn max_log_bytes(&self) -> usize {
+        self.max_log_bytes
+    }
+
     /// Entries in its log.
     pub fn log_entries(&self) -> usize {
-        self.raw.store().len()
+        self.consensus.store().len()
     }
 
     pub(crate) fn uncommitted_bytes(&self) -> usize {
-        self.raw.raft.uncommitted_size()
+        self.consensus.uncommitted_bytes()
     }
 
     /// The last stored entry, and the bytes of the stored entries after `index`.
     pub(crate) fn stored_after(&self, index: LogIndex) -> (u64, usize) {
-        (self.raw.store().last(), self.raw.store().bytes_behind(index.0))
+        (self.consensus.store().last(), self.consensus.store().bytes_behind(index.0))
     }
 
     /// Whether its log has a change of members after this entry.
@@ -406,37 +429,32 @@ impl RaftNode {
     }
 
     pub(crate) fn has_entry(&self, index: LogIndex, term: Term) -> bool {
-        self.raw.raft.raft_log.match_term(index.0, term.0)
+        self.consensus.log().match_term(index.0, term.0)
     }
 
     /// Another log proves that this entry is committed.
     pub(crate) fn commit_to(&mut self, index: LogIndex) {
-        self.raw.raft.raft_log.commit_to(index.0);
+        self.consensus.commit_to(index.0);
     }
 
     /// During a restart: continues the log with entries from the disk, of which those up to `commit` are committed.
     pub(crate) fn append_stored(&mut self, entries: Vec<Entry>, commit: u64) {
-        let log = &mut self.raw.raft.raft_log;
-        assert!(log.unstable.entries.is_empty(), "a restart takes no other entries");
-        assert!(entries.first().is_none_or(|first| first.index == log.store.last() + 1), "entries come in order");
-        log.store.append(entries);
-        (log.persisted, log.unstable.offset) = (log.store.last(), log.store.last() + 1);
-        log.commit_to(commit.min(log.persisted));
+        self.consensus.append_stored(entries, commit);
     }
 
     /// Drops applied entries, until the log has at most so many bytes. The last applied one stays, to detect forks.
     pub(crate) fn keep_last(&mut self, bytes: usize) {
-        let to = self.raw.store().start_of_last(bytes).min(self.raw.raft.raft_log.applied.saturating_sub(1));
-        self.raw.mut_store().compact(to);
+        let to = self.consensus.store().start_of_last(bytes).min(self.consensus.log().applied.saturating_sub(1));
+        self.consensus.store_mut().compact(to);
     }
 
     pub(crate) fn entries_after(&self, index: LogIndex) -> Vec<Entry> {
-        self.raw.raft.raft_log.entries(index.0 + 1, None, GetEntriesContext::empty(false)).unwrap_or_default()
+        self.consensus.log().entries(index.0 + 1, None, GetEntriesContext::empty(false)).unwrap_or_default()
     }
 
     /// (index, term, payload) of the kept entries from this index on.
     pub fn log_from(&self, index: u64) -> Vec<(u64, u64, Bytes)> {
-        let store = self.raw.store();
+        let store = self.consensus.store();
         let context = raft::GetEntriesContext::empty(false);
         let from = index.clamp(store.truncated() + 1, store.last() + 1);
         raft::Storage::entries(store, from, store.last() + 1, None, context)
@@ -444,33 +462,25 @@ impl RaftNode {
             .unwrap_or_default()
     }
 
-    /// Whether a change of members waits in the log. raft-rs assumes so until a new leader has applied its whole log,
-    /// which a leader with a stuck disk never does.
-    pub(super) fn has_unapplied_change(&self) -> bool {
-        let (log, last) = (&self.raw.raft.raft_log, self.raw.raft.pending_conf_index);
-        let entries = || log.slice(log.applied + 1, last + 1, None, GetEntriesContext::empty(false)).ok();
-        self.raw.raft.has_pending_conf()
-            && entries().is_none_or(|entries| entries.iter().any(|e| e.entry_type != EntryType::EntryNormal))
-    }
-
     /// Bytes of writes that may be proposed now; `None` for no limit.
     #[inline]
     pub(crate) fn log_room(&self) -> Option<usize> {
-        let awaited = self.awaited.iter().map(|&member| Backlog { member, point: 0, bytes: self.max_log_bytes });
+        let awaited =
+            self.awaited.members.iter().map(|&member| Backlog { member, point: 0, bytes: self.max_log_bytes });
         let room = |Backlog { member, point, bytes }| {
-            bytes.saturating_sub(self.raw.store().bytes_behind(point.max(self.matched(member.0))))
+            bytes.saturating_sub(self.consensus.store().bytes_behind(point.max(self.matched(member.0))))
         };
-        awaited.chain(self.backlog).map(room).min()
+        awaited.chain(self.awaited.backlog).map(room).min()
     }
 
     /// Truncates rarely and with a margin while the log is small, and otherwise at once.
     pub(super) fn cut_log(&mut self, floor: u64) {
-        let store = self.raw.store();
+        let store = self.consensus.store();
         let over = store.bytes() > self.max_log_bytes.min(SMALL_LOG_BYTES);
         let (to, least) = if over { (floor, 1) } else { (floor.saturating_sub(LOG_MARGIN), LOG_CUT) };
         if to >= store.truncated() + least {
             let to = to.min(store.truncated() + MAX_LOG_CUT);
-            self.raw.mut_store().compact(to);
+            self.consensus.store_mut().compact(to);
         }
     }
 }

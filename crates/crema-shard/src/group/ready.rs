@@ -2,8 +2,8 @@
 
 use super::Group;
 use super::apply::Failure;
+use super::consensus::MAX_MESSAGE_BYTES;
 use super::forks::Forks;
-use super::raft_node::MAX_MESSAGE_BYTES;
 use super::retention::Retention;
 use super::snapshot_receiver::NeedsLog;
 use super::state_quorum::WITHOUT_STATE;
@@ -42,9 +42,7 @@ impl Group {
         let may_defer = self.is_node_busy && !self.grants.has_holders();
         leading.pacing.pace(raft, payloads.iter().map(Bytes::len).sum(), may_defer, now);
         let first = raft.last_index().0 + 1;
-        let mut m = Message { msg_type: MessageType::MsgPropose, from: raft.id.0, ..Message::default() };
-        m.set_entries(Vec::from_iter(payloads.into_iter().map(|data| Entry { data, ..Entry::default() })).into());
-        if raft.raw.raft.step(m).is_err() {
+        if !raft.consensus.propose(payloads) {
             leading.lease.refused();
             return None;
         }
@@ -69,26 +67,19 @@ impl Group {
     /// Sends the messages of the next Ready, and writes its entries. Call [`Group::note_role`] before its committed
     /// entries are applied: an entry of another leader must not answer our requests.
     pub(crate) fn take_ready(&mut self, now: Now, out: &mut Effects) -> Result<Option<Ready>, Failure> {
-        if !self.raft.raw.has_ready() {
-            return Ok(None);
-        }
-        let mut ready = self.raft.raw.ready();
+        let Some(mut ready) = self.raft.consensus.ready() else { return Ok(None) };
         let (number, writes) = (ready.number(), ready.must_sync());
         let (immediate, dependent) = (ready.take_messages(), ready.take_persisted_messages());
         let (entries, committed, confirmed) =
             (ready.take_entries(), ready.take_committed_entries(), ready.take_read_states());
-        let hard = ready.hs().cloned();
-        let votes = hard.as_ref().is_some_and(|hard| self.unpersisted.hand_out((hard.term, hard.vote)));
+        let votes = ready.hs().is_some_and(|hard| self.unpersisted.hand_out((hard.term, hard.vote)));
         let snapshot =
             (!ready.snapshot().is_empty()).then(|| ready.snapshot().get_metadata()).map(|s| (s.index, s.term));
         let replaced = snapshot.map(|(index, term)| self.install(index, term, number, out)).transpose()?;
         if writes {
             self.disk.write_log(&self.raft, snapshot.map(|(index, _)| index), &entries, out);
         }
-        let log = self.raft.raw.mut_store();
-        log.append(entries);
-        hard.into_iter().for_each(|hard| log.set_hard_state(hard));
-        self.raft.raw.advance_append_async(ready);
+        self.raft.consensus.advance(ready, entries);
         self.send_all(immediate, now, out);
         self.send_when_durable(WaitingReady { number, writes, votes, messages: dependent }, now, out);
         Ok(Some(Ready { to_persist: writes.then_some(number), replaced, confirmed, committed }))
@@ -99,7 +90,7 @@ impl Group {
             self.send_all(std::mem::take(&mut ready.messages), now, out);
         }
         if !ready.writes && self.unpersisted.is_empty() {
-            self.raft.raw.on_persist_ready(ready.number);
+            self.raft.consensus.persisted(ready.number);
             return self.send_all(ready.messages, now, out);
         }
         // If answers to heartbeats waited for a slow disk, a healthy leader would lose its quorum. They depend only on
@@ -116,8 +107,8 @@ impl Group {
     pub(crate) fn persisted(&mut self, number: u64, needs_log: NeedsLog<'_>, now: Now, out: &mut Effects) -> bool {
         let awaits_snapshot = self.receiver.installs(&self.raft) || self.state.lacks_state();
         let (last, released) = self.unpersisted.release(number);
-        self.raft.raw.on_persist_ready(last);
-        self.durable = self.raft.raw.raft.raft_log.persisted;
+        self.raft.consensus.persisted(last);
+        self.durable = self.raft.consensus.log().persisted;
         released.into_iter().for_each(|ready| self.send_all(ready.messages, now, out));
         self.receiver.installed(&mut self.raft, &self.state, last);
         if self.unpersisted.is_empty() {
@@ -128,7 +119,7 @@ impl Group {
 
     /// Durable index. Until a snapshot is installed, that of the old log, which is still on disk.
     pub fn persisted_index(&self) -> LogIndex {
-        LogIndex(self.raft.raw.raft.raft_log.persisted.max(if self.receiver.installs(&self.raft) {
+        LogIndex(self.raft.consensus.log().persisted.max(if self.receiver.installs(&self.raft) {
             self.durable
         } else {
             0
@@ -176,13 +167,13 @@ impl Group {
     /// Whether a round has something to do.
     pub(crate) fn has_work(&self) -> bool {
         if self.state.is_lent() {
-            return self.raft.raw.has_ready();
+            return self.raft.consensus.has_ready();
         }
         self.applying.has_work()
             || self.sender.has_work()
             || self.data().is_some_and(|machine| machine.is_sweeping())
             || self.disk.has_work()
-            || self.raft.raw.has_ready()
+            || self.raft.consensus.has_ready()
     }
 
     fn send_all(&mut self, messages: Vec<Message>, now: Now, out: &mut Effects) {
@@ -190,7 +181,7 @@ impl Group {
     }
 
     fn send(&mut self, mut m: Message, now: Now, out: &mut Effects) {
-        let Some(to) = self.raft.member(m.to).filter(|_| !self.raft.is_retired) else { return };
+        let Some(to) = self.raft.member(m.to).filter(|_| !self.raft.is_retired()) else { return };
         if !m.entries.is_empty() && self.full_disks.withholds_entries(&self.raft, &to, &self.disk) {
             return;
         }
@@ -225,7 +216,7 @@ impl Group {
         {
             m.index = first.index - 1;
 
-            let Ok(term) = self.raft.raw.raft.raft_log.term(m.index) else { return };
+            let Ok(term) = self.raft.consensus.log().term(m.index) else { return };
             m.log_term = term;
         }
         if let Some((leading, last)) = self.leading.as_mut().zip(m.entries.last()) {
@@ -262,7 +253,7 @@ impl Group {
             _ => 0,
         };
         let floor = leading.filter(|_| from_leader).map_or(0, |leading| leading.retention.floor());
-        let envelope = |m| Envelope { shard: self.raft.shard, log_time, floor, body: Body::Raft(m) };
+        let envelope = |m| Envelope { shard: self.raft.shard(), log_time, floor, body: Body::Raft(m) };
         send_in_parts(m, |m| out.host.envelopes.push((to, envelope(m))));
     }
 }

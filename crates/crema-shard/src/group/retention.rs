@@ -33,7 +33,7 @@ struct Follower {
 impl Follower {
     /// Call this before the log is truncated.
     fn keeps_up(&mut self, raft: &RaftNode, now: MonoTime) -> bool {
-        let (log, most) = (raft.raw.store(), raft.max_log_bytes);
+        let (log, most) = (raft.consensus.store(), raft.max_log_bytes());
         let before = std::mem::replace(&mut self.matched, raft.matched(self.id.0));
         let lacks = log.bytes_behind(self.matched);
         let taken = log.bytes_behind(before).saturating_sub(lacks);
@@ -55,7 +55,7 @@ impl Retention {
 
     /// The log is kept only for members that are `present`.
     pub(super) fn follow_members(&mut self, raft: &RaftNode, present: impl Fn(&Member) -> bool, now: MonoTime) {
-        let others = || raft.members.all().filter(|member| member.id != raft.id && present(member));
+        let others = || raft.members().all().filter(|member| member.id != raft.id() && present(member));
         self.has_members = true;
         self.followers.retain(|follower| others().any(|member| member.id == follower.id));
         for member in others() {
@@ -72,20 +72,20 @@ impl Retention {
         if !self.has_members {
             self.follow_members(raft, |_| true, now);
         }
-        raft.awaited.clear();
+        raft.awaited.members.clear();
         let (mut slowest, mut awaited) = (applied, applied);
         for follower in &mut self.followers {
             if follower.keeps_up(raft, now) && waits {
                 // A new leader does not wait for a member before its first answer.
-                raft.awaited.extend((follower.matched > 0).then_some(follower.id));
+                raft.awaited.members.extend((follower.matched > 0).then_some(follower.id));
                 awaited = awaited.min(follower.matched);
             }
             // A learner that waits for a snapshot needs no earlier entries.
-            if raft.members.is_voter(follower.id) || follower.matched > 0 {
+            if raft.members().is_voter(follower.id) || follower.matched > 0 {
                 slowest = slowest.min(follower.matched);
             }
         }
-        let fits = |index, logs| raft.raw.store().bytes_behind(index) <= logs * raft.max_log_bytes;
+        let fits = |index, logs| raft.consensus.store().bytes_behind(index) <= logs * raft.max_log_bytes();
         let floor = if fits(slowest, 1) { slowest } else { awaited };
         // A snapshot is useless without the entries after its point.
         let floor = sent.filter(|point| fits(*point, SNAPSHOT_LOG)).map_or(floor, |point| point.min(floor));
@@ -96,6 +96,6 @@ impl Retention {
     /// Whether to truncate before the next tick.
     #[inline]
     pub(super) fn is_due(raft: &RaftNode) -> bool {
-        raft.raw.store().bytes() > BUSY_LOG_BYTES
+        raft.consensus.store().bytes() > BUSY_LOG_BYTES
     }
 }

@@ -4,7 +4,6 @@ use super::Group;
 use super::backup::MayBegin;
 use super::forks::Forks;
 use super::leader_state::LeaderState;
-use super::raft_node::{Leadership, Status};
 use super::snapshot_receiver::NeedsLog;
 use crate::disk_room::DiskRoom;
 use crate::effect::{Effects, LogWrite};
@@ -88,9 +87,9 @@ impl Group {
     }
 
     fn ignores(&self, m: &Message, now: Now) -> bool {
-        let (raft, lacks_state) = (&self.raft.raw.raft, self.state.lacks_state());
+        let (consensus, lacks_state) = (&self.raft.consensus, self.state.lacks_state());
         // The sender no longer leads, or has continued since (`Lease::suspend`).
-        let is_late = raft.leader_id != m.from || self.last_index().0 > m.index && !planted(Mutant::LateTimeoutNow);
+        let is_late = consensus.leader() != m.from || self.last_index().0 > m.index && !planted(Mutant::LateTimeoutNow);
         // The leader tries again.
         let waits_for_disk = || self.full_disks.own() == DiskRoom::Exhausted && !self.unpersisted.is_empty();
         let is_full = || {
@@ -102,15 +101,15 @@ impl Group {
         let asks = matches!(m.msg_type, MessageType::MsgRequestVote | MessageType::MsgRequestPreVote);
         m.msg_type == MessageType::MsgTimeoutNow && (is_late || lacks_state)
             || !m.entries.is_empty() && (is_full() || self.receiver.refuses(&self.raft, m))
-            || (asks || m.term > raft.term) && self.promised(now) && !passes_promise(m)
+            || (asks || m.term > consensus.term()) && self.promised(now) && !passes_promise(m)
     }
 
     fn step_raft(&mut self, mut m: Message, header: Header, needs_log: NeedsLog<'_>, now: Now, out: &mut Effects) {
         let Header { from, from_leader, log_time, floor } = header;
         if planted(Mutant::NoPromise) && !self.leads() {
             // Also disables raft-rs's own check.
-            let elapsed = &mut self.raft.raw.raft.election_elapsed;
-            *elapsed = self.raft.timing.election_ticks.max(*elapsed);
+            let ticks = self.raft.timing().election_ticks.max(self.raft.consensus.silent_ticks());
+            self.raft.consensus.set_silent_ticks(ticks);
         }
         if from_leader && m.term >= self.term().0 {
             // Also for a snapshot message that has to wait.
@@ -143,15 +142,13 @@ impl Group {
             leading.state_quorum.take_acknowledgement(&m);
             m.index = self.grants.limit_acknowledgement(&mut self.raft, sender, m.index);
         }
-        // Errors concern unknown peers, or types that peers never send.
-        let _ = self.raft.raw.step(m);
-        self.raft.fix_election_timeout();
+        self.raft.consensus.step(m);
         self.receiver.drop_outdated(&self.raft, &self.state);
-        let raft = &self.raft.raw.raft;
-        if from_leader && raft.leader_id == sender && raft.term == term {
-            self.promise.renew(from, now.mono, &self.raft.timing);
+        let consensus = &self.raft.consensus;
+        if from_leader && consensus.leader() == sender && consensus.term() == term {
+            self.promise.renew(from, now.mono, self.raft.timing());
             self.succession.end();
-            if raft.raft_log.last_term() == term {
+            if consensus.log().last_term() == term {
                 self.state.clock.hear_leader(term, log_time, true, now);
             }
         }
@@ -203,8 +200,7 @@ impl Group {
         }
         self.raft.wake_if_asleep();
         if self.succession.begin(&self.raft, node) {
-            // Otherwise raft-rs would refuse to vote until its election timeout.
-            self.raft.raw.raft.leader_id = raft::INVALID_ID;
+            self.raft.consensus.forget_leader();
         }
         let may_campaign = self.may_campaign(now);
         self.succession.campaign_in_turn(&mut self.raft, may_campaign);
@@ -217,19 +213,14 @@ impl Group {
     pub(crate) fn tick_role(&mut self, now: Now, may: MayBegin, out: &mut Effects) -> Option<MayBegin> {
         self.applying.tick();
         let may = self.source.restrict(&self.raft, &mut self.state, &self.disk, &self.sender, may, now.mono);
-        if self.raft.is_retired {
+        if self.raft.is_retired() {
             self.sender.tick(&mut self.raft, &mut self.state, may.snapshot, now);
             return None;
         }
-        if self.raft.sleep.tick_round() {
+        if self.raft.tick_sleep_round() {
             return None;
         }
-        let (raft, may_campaign) = (&self.raft.raw.raft, self.may_campaign(now));
-        let campaigns = !self.leads() && raft.election_elapsed + 1 >= raft.randomized_election_timeout();
-        if !campaigns || may_campaign {
-            self.raft.raw.tick();
-            self.raft.fix_election_timeout();
-        }
+        self.raft.consensus.tick(self.may_campaign(now));
         let may_campaign = self.may_campaign(now);
         self.succession.tick(&mut self.raft, may_campaign);
         self.forks.tick(&self.raft, now.mono, out);
@@ -252,7 +243,8 @@ impl Group {
         self.leading.iter_mut().for_each(|leading| self.grants.review(raft, state, leading, now, out));
         receiver.expire(raft, state, disk, now.mono);
         disk.tick(state);
-        let without_entries = raft.members.all().filter(|member| self.full_disks.withholds_entries(raft, member, disk));
+        let without_entries =
+            raft.members().all().filter(|member| self.full_disks.withholds_entries(raft, member, disk));
         without_entries.for_each(|member| sender.postpone(member.id, now.mono));
         let gives_way =
             disk.yield_to_snapshot(raft, state, may.snapshot && sender.voter_awaits_snapshot(raft, now.mono));
@@ -273,7 +265,7 @@ impl Group {
                 leading.retention.truncate(raft, state, sender.needs_log_after(raft), now.mono);
             }
             None => {
-                raft.awaited.clear();
+                raft.awaited.members.clear();
                 self.follower_lease.tick(raft, state, &mut self.renewal, now, out);
             }
         }
@@ -316,7 +308,7 @@ impl Group {
     fn is_quiet(&self, activity: Activity) -> bool {
         activity == Activity::Idle
             && self.is_at_rest()
-            && self.raft.members.learners.is_empty()
+            && self.raft.members().learners.is_empty()
             && !self.sender.sends()
             && !self.membership.wants_change(&self.raft)
     }
@@ -333,15 +325,7 @@ impl Group {
     /// Call this after everything that may change the role. Returns whether the leadership is another one.
     #[inline]
     pub(crate) fn note_role(&mut self, now: Now, out: &mut Effects) -> bool {
-        let present = Leadership {
-            term: self.term(),
-            leader: self.raft.node_of(self.raft.raw.raft.leader_id),
-            leads: self.leads(),
-        };
-        let before = std::mem::replace(&mut self.raft.leadership, present);
-        if before == present {
-            return false;
-        }
+        let Some([before, present]) = self.raft.note_leadership() else { return false };
         out.host.roles.push(self.shard());
         if before.leads && (!present.leads || before.term != present.term) {
             self.stop_leading();
@@ -376,19 +360,19 @@ impl Group {
     pub fn transfer(&mut self, to: ReplicaId) -> bool {
         let Group { raft, leading: Some(leading), .. } = self else { return false };
         // Excludes voters that leave in a joint configuration.
-        let is_voter = raft.members.voters.iter().any(|voter| voter.id == to);
-        if !raft.leads() || to == raft.id || !is_voter || self.sender.lacks_state(to) {
+        let is_voter = raft.members().voters.iter().any(|voter| voter.id == to);
+        if !raft.leads() || to == raft.id() || !is_voter || self.sender.lacks_state(to) {
             return false;
         }
         if raft.is_transferring() {
             return true;
         }
         // The pending change may remove the vote of `to`.
-        if raft.has_unapplied_change() {
+        if raft.consensus.has_unapplied_change() {
             return false;
         }
         let last = raft.last_index().0;
-        let is_close = raft.raw.raft.prs().get(to.0).is_some_and(|p| p.recent_active && p.matched + 1024 >= last);
+        let is_close = raft.consensus.progress(to.0).is_some_and(|p| p.recent_active && p.matched + 1024 >= last);
         // Also for the next attempt: a sleeping leader does not hear of the follower.
         raft.wake();
         if is_close {
@@ -398,7 +382,7 @@ impl Group {
                 self.state.close_cell();
             }
             leading.pacing.send_deferred(raft);
-            raft.raw.transfer_leader(to.0);
+            raft.consensus.transfer_to(to.0);
         }
         is_close
     }
@@ -408,14 +392,13 @@ impl Group {
         let Group { raft, leading: Some(leading), .. } = self else { return };
         let was_held = std::mem::replace(&mut leading.is_transfer_held, is_held);
         if was_held && !is_held {
-            raft.repeat_timeout_now();
+            raft.consensus.repeat_timeout_now();
         }
     }
 
     /// Stops for good.
     pub(crate) fn end(&mut self, out: &mut Effects) {
-        self.raft.status = Status::Ended;
-        self.raft.leadership = Leadership { term: self.raft.leadership.term, leader: None, leads: false };
+        self.raft.end();
         out.host.roles.push(self.shard());
         self.published().inspect(|published| published.retire());
         self.stop_leading();
@@ -426,18 +409,18 @@ impl Group {
     pub(crate) fn resign(&mut self, out: &mut Effects) {
         self.forks.give_up_if_only_voter(&self.raft, out);
         self.raft.wake();
-        self.raft.become_follower();
+        self.raft.consensus.become_follower();
     }
 
     /// Retires a member that has worked since its start.
     pub(crate) fn retire_running(&mut self, out: &mut Effects) {
-        self.raft.raw.raft.msgs.clear();
+        self.raft.consensus.drop_messages();
         self.unpersisted.drop_messages();
         self.published().inspect(|published| published.retire());
         self.raft.retire();
         out.host.roles.push(self.shard());
         if self.disk.is_durable() && !self.state.is_blank {
-            out.host.writes.push(LogWrite { replica: self.raft.id, retire: true, ..LogWrite::default() });
+            out.host.writes.push(LogWrite { replica: self.raft.id(), retire: true, ..LogWrite::default() });
         }
     }
 
@@ -506,7 +489,7 @@ impl Group {
         let mut context = None;
         if self.renewal.take_wanted() && self.renewal.allows_lease(&self.raft) {
             self.raft.postpone_sleep();
-            let (lease, early) = (&self.leading.as_ref()?.lease, self.raft.timing.lease() * 3 / 4);
+            let (lease, early) = (&self.leading.as_ref()?.lease, self.raft.timing().lease() * 3 / 4);
             if !lease.suspended() {
                 context = (lease.until() < now.mono.after(early) && !is_in_round).then(|| self.begin_round());
             } else if lease.needs_entry() && !self.raft.is_transferring() && propose(self) {
@@ -522,14 +505,14 @@ impl Group {
         self.counts.rounds += 1;
         let (prefix, context) = &mut self.read_context;
         *context += u64::from(!planted(Mutant::ReusedReadContext));
-        self.raft.raw.read_index([prefix.to_le_bytes(), context.to_le_bytes()].concat());
+        self.raft.consensus.read_index([prefix.to_le_bytes(), context.to_le_bytes()].concat());
         *context
     }
 
     /// A majority has answered the round that began at `issued`.
     pub(crate) fn round_confirmed(&mut self, issued: MonoTime, now: MonoTime) {
         let from = if planted(Mutant::LeaseFromReply) { now } else { issued };
-        self.leading.iter_mut().for_each(|leading| leading.lease.confirmed(from, &self.raft.timing));
+        self.leading.iter_mut().for_each(|leading| leading.lease.confirmed(from, self.raft.timing()));
     }
 
     /// The node stops soon, and writes must not wait for it.

@@ -95,15 +95,15 @@ impl SnapshotReceiver {
         }
         self.next_ask = now.after(ASK_AGAIN);
         let index = state.applied().0;
-        let Ok(term) = raft.raw.raft.raft_log.term(index) else { return };
+        let Ok(term) = raft.consensus.log().term(index) else { return };
         // Placement or the log may name members that joined after the missing state.
-        let placed = raft.placed.iter().copied();
+        let placed = raft.placed().iter().copied();
         let later = match self.later_members.take() {
             Some(members) => members,
             None => Self::members_added_since(raft, index),
         };
-        let known = raft.members.all().copied().chain(placed).chain(later.iter().copied());
-        let mut members: Vec<Member> = known.filter(|m| m.id != raft.id).collect();
+        let known = raft.members().all().copied().chain(placed).chain(later.iter().copied());
+        let mut members: Vec<Member> = known.filter(|m| m.id != raft.id()).collect();
         self.later_members = Some(later);
         members.sort_by_key(|m| m.id);
         members.dedup();
@@ -111,7 +111,7 @@ impl SnapshotReceiver {
         let sends = |i: &Incoming| i.complete || now.since(i.last_chunk) < ASK_VALID_FOR;
         let one = self.asks.checked_rem(members.len()).filter(|_| !self.incoming.as_ref().is_some_and(sends));
         // The log of a member that has shed its state needs a snapshot, too. Only a leader's replaces it.
-        let leader = members.iter().position(|m| self.has_shed && m.id.0 == raft.raw.raft.leader_id);
+        let leader = members.iter().position(|m| self.has_shed && m.id.0 == raft.consensus.leader());
         let one = one.map(|in_turn| leader.unwrap_or(in_turn));
         self.asks += 1;
         for (i, to) in members.into_iter().enumerate() {
@@ -120,7 +120,7 @@ impl SnapshotReceiver {
     }
 
     fn members_added_since(raft: &RaftNode, index: u64) -> Vec<Member> {
-        let log = &raft.raw.raft.raft_log;
+        let log = raft.consensus.log();
         let entries = log.slice(index + 1, log.last_index() + 1, None, GetEntriesContext::empty(false));
         let changes = entries.unwrap_or_default().into_iter().filter(|e| e.entry_type != EntryType::EntryNormal);
         let added = |e: Entry| match ConfStep::decode(&e.context).ok()?.change {
@@ -132,7 +132,7 @@ impl SnapshotReceiver {
 
     /// Without a state, the log cannot be truncated.
     pub(super) fn is_full_without_state(&self, raft: &RaftNode) -> bool {
-        self.prepared.is_none() && raft.raw.store().bytes() > SNAPSHOT_LOG * raft.max_log_bytes
+        self.prepared.is_none() && raft.consensus.store().bytes() > SNAPSHOT_LOG * raft.max_log_bytes()
     }
 
     /// The bytes that the state of an arriving snapshot has when it is complete.
@@ -155,8 +155,8 @@ impl SnapshotReceiver {
     pub(super) fn shed(&mut self, raft: &mut RaftNode, state: &AppliedState, needs_log: NeedsLog<'_>) -> bool {
         let Some((point, Restoring::Data(restore))) = &self.restoring else { return false };
         let is_busy = state.is_applying() || state.is_sealed() || self.installs(raft) || raft.cannot_serve();
-        let has_entry = point.index <= raft.committed().0 || raft.raw.raft.raft_log.match_term(point.index, point.term);
-        let is_needed = has_entry || self.state_quorum <= raft.raw.raft.raft_log.last_index();
+        let has_entry = point.index <= raft.committed().0 || raft.consensus.log().match_term(point.index, point.term);
+        let is_needed = has_entry || self.state_quorum <= raft.consensus.log().last_index();
         let stays = state.has_no_state() || is_busy || is_needed || needs_log(raft, state, Some(restore.splits()));
         self.has_shed |= !stays;
         !stays
@@ -165,12 +165,12 @@ impl SnapshotReceiver {
     /// Whether it must not take the entries of this message. After [`SnapshotReceiver::shed`], no entry may commit
     /// through this member until it has a state. raft-rs still rejects entries that do not continue the log.
     pub(super) fn refuses(&self, raft: &RaftNode, m: &Message) -> bool {
-        self.has_shed && self.prepared.is_none() && raft.raw.raft.raft_log.match_term(m.index, m.log_term)
+        self.has_shed && self.prepared.is_none() && raft.consensus.log().match_term(m.index, m.log_term)
     }
 
     /// Whether it has the state that it has shed again, and its log may be part of a majority.
     fn has_replacement(&self, raft: &RaftNode) -> bool {
-        let is_in_log = |Prepared { point, .. }: &Prepared| raft.raw.raft.raft_log.match_term(point.index, point.term);
+        let is_in_log = |Prepared { point, .. }: &Prepared| raft.consensus.log().match_term(point.index, point.term);
         self.has_shed && self.prepared.as_ref().is_some_and(is_in_log)
     }
 
@@ -180,20 +180,20 @@ impl SnapshotReceiver {
         raft: &mut RaftNode,
         state: &AppliedState,
     ) -> Option<(Prepared, Vec<Entry>)> {
-        if !state.lacks_state() || !self.is_stored() || Self::accepted_snapshot(raft) {
+        if !state.lacks_state() || !self.is_stored() || raft.consensus.has_accepted_snapshot() {
             return None;
         }
         let Point { index, term, .. } = self.prepared.as_ref()?.point;
         let (from, to) = (state.applied().0 + 1, index.max(self.withheld) + 1);
-        let log = &mut raft.raw.raft.raft_log;
+        let log = raft.consensus.log();
         // A different entry here has no majority. The leader will replace it.
         if index > log.persisted || !log.match_term(index, term) {
             return None;
         }
         // An entry applied by another replica is committed.
-        log.commit_to(index);
+        raft.consensus.commit_to(index);
         (self.incoming, self.has_shed) = (None, false);
-        self.prepared.take().zip(log.slice(from, to, None, GetEntriesContext::empty(false)).ok())
+        self.prepared.take().zip(raft.consensus.log().slice(from, to, None, GetEntriesContext::empty(false)).ok())
     }
 
     /// Takes the snapshot that raft-rs has accepted, and hands out with this Ready.
@@ -220,10 +220,10 @@ impl SnapshotReceiver {
         if raft.cannot_serve() || !raft.hears(sender) {
             return;
         }
-        let (lacks_state, accepted) = (state.lacks_state(), Self::accepted_snapshot(raft));
+        let (lacks_state, accepted) = (state.lacks_state(), raft.consensus.has_accepted_snapshot());
         let known = self.incoming.as_ref().is_some_and(|i| i.from == chunk.from && i.transfer == chunk.transfer);
         if let Some(incoming) = &mut self.incoming {
-            let has_priority = self.has_shed && chunk.from.0 == raft.raw.raft.leader_id;
+            let has_priority = self.has_shed && chunk.from.0 == raft.consensus.leader();
             if lacks_state
                 && !has_priority
                 && !known
@@ -273,7 +273,7 @@ impl SnapshotReceiver {
                         incoming.index = index;
                         if let Some(file) = incoming.file {
                             // Acknowledged when it is written.
-                            let (shard, replica, seq, last) = (raft.shard, raft.id, chunk.seq, chunk.last);
+                            let (shard, replica, seq, last) = (raft.shard(), raft.id(), chunk.seq, chunk.last);
                             let chunk = chunk.data.clone();
                             let write = CheckpointWrite { shard, replica, file, index, seq, chunk, last };
                             out.checkpoints.push(CheckpointChange::Write(write));
@@ -282,7 +282,7 @@ impl SnapshotReceiver {
                     }
                 }
                 Err(reason) => {
-                    tracing::warn!(shard = %raft.shard, from = %chunk.from, %reason, "rejected a snapshot");
+                    tracing::warn!(shard = %raft.shard(), from = %chunk.from, %reason, "rejected a snapshot");
                     if chunk.seq == 0 {
                         Self::report_applied(raft, state, sender, out);
                     }
@@ -303,7 +303,7 @@ impl SnapshotReceiver {
     }
 
     fn acknowledge(raft: &RaftNode, to: Member, transfer: u64, next: u32, verdict: Verdict, out: &mut Effects) {
-        let ack = ChunkAck { shard: raft.shard, from: raft.id, to: to.id, transfer, next, verdict };
+        let ack = ChunkAck { shard: raft.shard(), from: raft.id(), to: to.id, transfer, next, verdict };
         out.host.chunk_acks.push((to, ack));
     }
 
@@ -311,19 +311,15 @@ impl SnapshotReceiver {
         // Its file blocks a checkpoint. On a full disk, it also keeps the next snapshot away.
         let is_in_the_way = !state.has_no_state() && (disk.owes_checkpoint() || disk.is_full());
         let patience = if is_in_the_way { DROP_AFTER / 10 } else { DROP_AFTER };
-        if !Self::accepted_snapshot(raft) && self.incoming.is_some_and(|i| now.since(i.last_chunk) >= patience) {
+        if !raft.consensus.has_accepted_snapshot() && self.incoming.is_some_and(|i| now.since(i.last_chunk) >= patience)
+        {
             self.drop_incoming();
         }
     }
 
-    /// Whether raft-rs has accepted a snapshot that no Ready has handed out yet.
-    fn accepted_snapshot(raft: &RaftNode) -> bool {
-        raft.raw.snap().is_some_and(|s| !s.is_empty())
-    }
-
     /// Whether a snapshot is accepted, but not durable yet.
     pub(super) fn installs(&self, raft: &RaftNode) -> bool {
-        self.installing() || Self::accepted_snapshot(raft)
+        self.installing() || raft.consensus.has_accepted_snapshot()
     }
 
     pub(super) fn chunk_written(&mut self, raft: &RaftNode, file: u64, seq: u32, out: &mut Effects) {
@@ -351,13 +347,13 @@ impl SnapshotReceiver {
         let m = Message {
             msg_type: MessageType::MsgAppendResponse,
             to: leader.id.0,
-            from: raft.id.0,
-            term: raft.raw.raft.term,
+            from: raft.id().0,
+            term: raft.consensus.term(),
             // The state machine can be ahead: a snapshot that is being installed is not durable yet.
-            index: raft.raw.raft.raft_log.applied,
+            index: raft.consensus.log().applied,
             ..Message::default()
         };
-        let envelope = Envelope { shard: raft.shard, log_time: 0, floor: 0, body: Body::Raft(m) };
+        let envelope = Envelope { shard: raft.shard(), log_time: 0, floor: 0, body: Body::Raft(m) };
         out.host.envelopes.push((leader, envelope));
     }
 
@@ -368,10 +364,10 @@ impl SnapshotReceiver {
             // Decoding checks the members.
             let members = Members::decode(&point.members.encode()).map_err(|e| e.to_string())?;
             let has = if state.lacks_state() { state.applied().0.saturating_sub(1) } else { state.applied().0 };
-            if members.get(raft.id).is_none() || point.index <= has || chunk.last {
+            if members.get(raft.id()).is_none() || point.index <= has || chunk.last {
                 return Err("it is for another replica, or older than this replica's state".to_owned());
             }
-            self.restoring = Some((point, Restoring::new(raft.shard)));
+            self.restoring = Some((point, Restoring::new(raft.shard())));
             return Ok(false);
         }
         let Some((point, mut restoring)) = self.restoring.take() else {
@@ -404,7 +400,7 @@ impl SnapshotReceiver {
             p.point.index == m.index && p.point.term == m.log_term && p.point.members.encode() == m.context[..]
         };
         // raft-rs answers an old one with the commit index.
-        let old = m.index <= raft.raw.raft.raft_log.committed;
+        let old = m.index <= raft.consensus.log().committed;
         let ready = self.is_stored() && self.prepared.as_ref().is_some_and(fits);
         if !old && !ready {
             if let Some(sender) = raft.member(m.from) {
@@ -434,16 +430,15 @@ impl SnapshotReceiver {
     ) {
         if let Some(m) = self.held.take().and_then(|m| self.take_announcement(raft, state, m, (needs_log, false), out))
         {
-            let _ = raft.raw.step(m);
-            raft.fix_election_timeout();
+            raft.consensus.step(m);
             self.drop_outdated(raft, state);
         }
     }
 
     pub(super) fn drop_outdated(&mut self, raft: &RaftNode, state: &AppliedState) {
-        let committed = raft.raw.raft.raft_log.committed;
+        let committed = raft.consensus.log().committed;
         // If the state is missing, `take_requested` needs it.
-        let unused = raft.raw.snap().is_none() && !matches!(state.machine, Machine::Missing(_));
+        let unused = !raft.consensus.has_accepted_snapshot() && !matches!(state.machine, Machine::Missing(_));
         // Also an incomplete one: a group that falls asleep would keep it for ever.
         if unused && self.incoming.is_some_and(|incoming| incoming.index <= committed) {
             (self.incoming, self.restoring, self.prepared) = (None, None, None);
@@ -453,7 +448,7 @@ impl SnapshotReceiver {
     pub(super) fn installed(&mut self, raft: &mut RaftNode, state: &AppliedState, number: u64) {
         if self.installing.is_some_and(|n| n <= number) {
             self.installing = None;
-            raft.raw.advance_apply_to(state.applied().0);
+            raft.consensus.applied_to(state.applied().0);
         }
     }
 }

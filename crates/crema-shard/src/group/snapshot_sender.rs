@@ -14,7 +14,7 @@ use crema_core::LogIndex;
 use crema_core::log::snapshot::SnapshotStep;
 use crema_core::mutant::{Mutant, planted};
 use crema_core::{MonoTime, NodeId, Now, ReplicaId};
-use raft::{ProgressState, SnapshotStatus, StateRole};
+use raft::ProgressState;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -113,7 +113,7 @@ impl SnapshotSender {
     pub(crate) fn holders_of<'a>(&'a self, raft: &'a RaftNode, index: LogIndex) -> impl Iterator<Item = &'a Member> {
         let has_entry =
             move |member: &Member| raft.matched(member.id.0) >= index.0 || planted(Mutant::WaitCountsReplicas);
-        raft.members.all().filter(move |member| has_entry(member) && !self.lacks_state(member.id))
+        raft.members().all().filter(move |member| has_entry(member) && !self.lacks_state(member.id))
     }
 
     pub(super) fn has_work(&self) -> bool {
@@ -157,19 +157,19 @@ impl SnapshotSender {
                 self.lacking.remove(&ReplicaId(to));
             }
             let ended = outgoing.complete() || outgoing.tick(now.mono) == Due::GiveUp;
-            if ended || raft.members.get(ReplicaId(to)).is_none() {
+            if ended || raft.members().get(ReplicaId(to)).is_none() {
                 self.stop(raft, state);
             }
             return;
         }
-        let progress = raft.raw.raft.prs().get(to);
+        let progress = raft.consensus.progress(to);
         // The log after the snapshot is kept until the member has caught up. Otherwise it would need another snapshot
         // at once.
         let arrived = progress.is_none_or(|p| p.matched >= index && p.state != ProgressState::Snapshot);
         let due = outgoing.tick(now.mono);
-        let (log, last) = (raft.raw.store(), index.max(raft.matched(to)));
+        let (log, last) = (raft.consensus.store(), index.max(raft.matched(to)));
         let gone = progress.is_none() || log.truncated() > last;
-        let keeps_up = raft.caught_up(ReplicaId(to)) && log.bytes_behind(last) <= raft.max_log_bytes;
+        let keeps_up = raft.caught_up(ReplicaId(to)) && log.bytes_behind(last) <= raft.max_log_bytes();
         self.overtaken.extend(gone.then_some(ReplicaId(to)));
         if arrived {
             self.refusals.forget(ReplicaId(to));
@@ -180,7 +180,7 @@ impl SnapshotSender {
             _ if arrived && (keeps_up || due == Due::GiveUp) => self.stop(raft, state),
             _ if arrived => {}
             Due::Nothing => {}
-            Due::AnnounceAgain => raft.raw.report_snapshot(to, SnapshotStatus::Failure),
+            Due::AnnounceAgain => raft.consensus.report_failed_snapshot(to),
             Due::GiveUp => self.stop(raft, state),
         }
     }
@@ -188,13 +188,13 @@ impl SnapshotSender {
     /// Call this before the log is truncated.
     pub(super) fn limit_backlog(&mut self, raft: &mut RaftNode, now: MonoTime) {
         let transfer = self.backlog.as_mut().zip(self.outgoing.as_ref());
-        raft.backlog = transfer.and_then(|(backlog, outgoing)| backlog.allowed(raft, outgoing, now));
+        raft.awaited.backlog = transfer.and_then(|(backlog, outgoing)| backlog.allowed(raft, outgoing, now));
     }
 
     /// Whether a voter needs a snapshot, and would get it.
     pub(super) fn voter_awaits_snapshot(&self, raft: &RaftNode, now: MonoTime) -> bool {
-        let may_get = |id| raft.members.is_voter(id) && self.refusals.may_be_sent(id, now);
-        raft.raw.store().is_wanted_by(|id| may_get(ReplicaId(id)))
+        let may_get = |id| raft.members().is_voter(id) && self.refusals.may_be_sent(id, now);
+        raft.consensus.store().is_wanted_by(|id| may_get(ReplicaId(id)))
     }
 
     /// This member gets no snapshot for a moment.
@@ -204,39 +204,39 @@ impl SnapshotSender {
 
     /// Whether any member needs a snapshot, and would get it.
     pub(super) fn is_awaited(&self, raft: &RaftNode, now: MonoTime) -> bool {
-        raft.raw.store().is_wanted_by(|id| self.refusals.may_be_sent(ReplicaId(id), now))
+        raft.consensus.store().is_wanted_by(|id| self.refusals.may_be_sent(ReplicaId(id), now))
     }
 
     pub(super) fn forget_requests(&mut self, raft: &mut RaftNode) {
-        raft.raw.mut_store().take_wanted();
+        raft.consensus.store_mut().take_wanted();
         self.asked.clear();
     }
 
     fn begin(&mut self, raft: &mut RaftNode, state: &mut AppliedState, now: MonoTime) {
         // raft-rs reports the others again, or they ask again.
-        let wanted = raft.raw.mut_store().take_wanted();
+        let wanted = raft.consensus.store_mut().take_wanted();
         let asked = std::mem::take(&mut self.asked);
         if state.has_no_state() {
             return;
         }
-        let member = |id: ReplicaId| raft.members.get(id);
+        let member = |id: ReplicaId| raft.members().get(id);
         let refusals = &self.refusals;
         // Members without a state come first: until they have one, a replica that is behind cannot shed its own.
         let lacking = self.lacking.keys().copied().filter(|_| !wanted.is_empty());
         let mut all = lacking.chain(wanted.iter().map(|id| ReplicaId(*id))).chain(asked).filter_map(member);
         let Some(to) = all.find(|m| refusals.may_be_sent(m.id, now)) else { return };
         let index = state.applied().0;
-        let Ok(term) = raft.raw.raft.raft_log.term(index) else { return };
+        let Ok(term) = raft.consensus.log().term(index) else { return };
         let Some((head, rest)) = state.machine.begin_snapshot() else { return };
         self.walks = matches!(state.machine, Machine::Data(_));
         self.transfers = self.transfers.wrapping_add(2);
-        let point = Point { index, term, members: raft.members.clone() };
-        let mut outgoing = Outgoing::new(raft.shard, raft.id, to, self.transfers, point, now);
-        let next = raft.raw.raft.prs().get(to.id.0).filter(|_| raft.leads()).map(|progress| progress.next_idx);
-        let is_behind_log = next.is_some_and(|next| next <= raft.raw.store().truncated());
+        let point = Point { index, term, members: raft.members().clone() };
+        let mut outgoing = Outgoing::new(raft.shard(), raft.id(), to, self.transfers, point, now);
+        let next = raft.consensus.progress(to.id.0).filter(|_| raft.leads()).map(|progress| progress.next_idx);
+        let is_behind_log = next.is_some_and(|next| next <= raft.consensus.store().truncated());
         outgoing.asked = !wanted.contains(&to.id.0) && !is_behind_log;
         if let Some(head) = head {
-            outgoing.push(raft.shard, raft.id, head, false);
+            outgoing.push(raft.shard(), raft.id(), head, false);
         }
         let overtaken = state.machine.data().filter(|_| !outgoing.asked && self.overtaken.contains(&to.id));
         self.backlog = overtaken.map(|data| BacklogControl::new(&outgoing, data.bytes(), now));
@@ -248,10 +248,10 @@ impl SnapshotSender {
     pub(super) fn stop(&mut self, raft: &mut RaftNode, state: &mut AppliedState) {
         if let Some(outgoing) = self.outgoing.take() {
             // raft-rs would wait for ever for the answer to a lost MsgSnapshot.
-            raft.raw.report_snapshot(outgoing.to.id.0, SnapshotStatus::Failure);
+            raft.consensus.report_failed_snapshot(outgoing.to.id.0);
         }
-        (self.meta_rest, raft.backlog) = (Bytes::new(), None);
-        raft.raw.mut_store().forget_snapshots();
+        (self.meta_rest, raft.awaited.backlog) = (Bytes::new(), None);
+        raft.consensus.store_mut().forget_snapshots();
         self.abandon_walk(state);
     }
 
@@ -269,8 +269,8 @@ impl SnapshotSender {
         let Some(outgoing) = self.outgoing.as_mut() else { return };
         if outgoing.has_room() {
             match state.machine.snapshot_step(&mut self.meta_rest, self.chunk_bytes) {
-                SnapshotStep::Chunk(data) => outgoing.push(raft.shard, raft.id, data, false),
-                SnapshotStep::Done(data) => outgoing.push(raft.shard, raft.id, data, true),
+                SnapshotStep::Chunk(data) => outgoing.push(raft.shard(), raft.id(), data, false),
+                SnapshotStep::Done(data) => outgoing.push(raft.shard(), raft.id(), data, true),
                 SnapshotStep::Sweeping => {}
                 SnapshotStep::Idle => return self.stop(raft, state),
             }
@@ -289,19 +289,14 @@ impl SnapshotSender {
         send: bool,
         now: Now,
     ) {
-        if raft.members.get(member).is_none_or(|m| m.node != from) || state.has_no_state() {
+        if raft.members().get(member).is_none_or(|m| m.node != from) || state.has_no_state() {
             return;
         }
         // Only an awake replica sends.
         raft.wake();
         self.lacking.insert(member, now.mono);
         // This replica may not know that the entry is committed, and no other replica may be left to report it.
-        let role = raft.raw.raft.state;
-        if role != StateRole::Leader && raft.raw.raft.raft_log.maybe_commit(index, term) && role != StateRole::Follower
-        {
-            // raft-rs does not campaign with unapplied changes of members.
-            raft.become_follower();
-        }
+        raft.consensus.learn_commit(index, term);
         let may_send = raft.leads() || !planted(Mutant::StatesFromLeaders);
         if send && may_send && state.applied().0 >= index {
             self.asked.insert(member);
@@ -359,7 +354,7 @@ impl SnapshotSender {
         if outgoing.acknowledged(ack.next, ack.verdict == Verdict::Complete, now.mono) && !outgoing.asked {
             let (to, point) = (outgoing.to.id.0, outgoing.point.clone());
             let snapshot = snapshot_of(point.index, point.term, &point.members);
-            raft.raw.mut_store().set_announced(to, Some(snapshot));
+            raft.consensus.store_mut().set_announced(to, Some(snapshot));
             self.abandon_walk(state);
         }
         self.limit_backlog(raft, now.mono);

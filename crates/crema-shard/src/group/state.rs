@@ -176,7 +176,7 @@ impl AppliedState {
     /// The time of the last write in the log, plus the wall time since.
     pub(super) fn wall_clock(&self, raft: &RaftNode, now: Now) -> LogClock {
         let Some(machine) = self.machine.data() else { return LogClock::new(LogTime(0), now) };
-        let log = &raft.raw.raft.raft_log;
+        let log = raft.consensus.log();
         let unapplied = (machine.applied().0 + 1..=log.last_index()).rev().find_map(|index| {
             let entry = log.slice(index, index + 1, None, GetEntriesContext::empty(false)).ok()?.pop()?;
             let view = decode_entry(&entry.data).ok()?;

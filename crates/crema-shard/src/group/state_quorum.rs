@@ -31,17 +31,18 @@ impl StateQuorum {
 
     /// The last committed entry of such a majority without `behind`. 0 if there is none, or if `behind` needs no snapshot.
     pub(super) fn index_without(&self, raft: &RaftNode, behind: u64) -> u64 {
-        if !raft.version.at_least(STATE_QUORUM_VERSION) || raft.matched(behind) >= raft.raw.store().truncated() {
+        if !raft.version().at_least(STATE_QUORUM_VERSION) || raft.matched(behind) >= raft.consensus.store().truncated()
+        {
             return 0;
         }
         let committed = raft.committed().0;
         let last_of = |member: &Member| match member.id {
-            id if id == raft.id => committed,
+            id if id == raft.id() => committed,
             id if id.0 == behind => 0,
             id => self.acknowledged.get(&id.0).map_or(0, |last| committed.min(*last)),
         };
-        let is_held = |index: &u64| raft.members.has_quorum(|member| last_of(member) >= *index);
-        raft.members.voting().map(&last_of).filter(is_held).max().unwrap_or(0)
+        let is_held = |index: &u64| raft.members().has_quorum(|member| last_of(member) >= *index);
+        raft.members().voting().map(&last_of).filter(is_held).max().unwrap_or(0)
     }
 }
 
@@ -62,7 +63,7 @@ mod tests {
         let mut group = Group::bootstrapped(init, false, at(0)).unwrap();
         let entries =
             Vec::from_iter((BOOTSTRAP_INDEX + 1..=9).map(|index| Entry { index, term: 1, ..Entry::default() }));
-        group.raft.raw.raft.raft_log.append(&entries);
+        group.raft.consensus.for_test().raft_log.append(&entries);
         group.raft.commit_to(LogIndex(8));
         let mut quorum = StateQuorum::default();
         let mut after = |version, from, index, context: &'static [u8]| {

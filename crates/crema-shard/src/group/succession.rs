@@ -13,7 +13,6 @@
 use super::raft_node::RaftNode;
 use crate::members::Member;
 use crema_core::{NodeId, ReplicaId};
-use raft::StateRole;
 
 /// How often each voter has its turn.
 const ROUNDS: usize = 2;
@@ -35,10 +34,10 @@ struct Search {
 impl Succession {
     /// A node is lost. If it led, this replica campaigns as soon as no promise forbids it. Returns whether it led.
     pub(super) fn begin(&mut self, raft: &RaftNode, node: NodeId) -> bool {
-        let leader = raft.raw.raft.leader_id;
+        let leader = raft.consensus.leader();
         let led = raft.node_of(leader) == Some(node) && !raft.leads();
         if led {
-            self.0 = Some(Search { of: ReplicaId(leader), term: raft.raw.raft.term, ticks: 0 });
+            self.0 = Some(Search { of: ReplicaId(leader), term: raft.consensus.term(), ticks: 0 });
         }
         led
     }
@@ -60,18 +59,16 @@ impl Succession {
 
     pub(super) fn campaign_in_turn(&mut self, raft: &mut RaftNode, may_campaign: bool) {
         let Some(Search { of, term, ticks }) = self.0 else { return };
-        let step = raft.timing.campaign_step_ticks;
-        let voters = raft.members.voting().filter(|v| v.id != of).count();
+        let step = raft.timing().campaign_step_ticks;
+        let voters = raft.members().voting().filter(|v| v.id != of).count();
         if raft.leads() || ticks >= ROUNDS * voters * step {
             self.0 = None;
         } else if may_campaign
-            && raft.raw.raft.promotable()
-            && raft.raw.raft.state != StateRole::Candidate
-            && Self::place(raft, raft.id, of, term) == Some(ticks / step % voters)
+            && raft.consensus.can_campaign()
+            && Self::place(raft, raft.id(), of, term) == Some(ticks / step % voters)
         {
             // An error means that a message to itself was refused.
-            let _ = raft.raw.campaign();
-            raft.fix_election_timeout();
+            let _ = raft.consensus.campaign();
         }
     }
 
@@ -79,20 +76,21 @@ impl Succession {
     /// not wait.
     pub(super) fn overtake(&mut self, raft: &mut RaftNode, candidate: ReplicaId, end: (u64, u64), may_campaign: bool) {
         let Some(Search { of, term, .. }) = self.0 else { return };
-        let log = &raft.raw.raft.raft_log;
-        let (Some(theirs), Some(own)) = (Self::place(raft, candidate, of, term), Self::place(raft, raft.id, of, term))
+        let log = raft.consensus.log();
+        let (Some(theirs), Some(own)) =
+            (Self::place(raft, candidate, of, term), Self::place(raft, raft.id(), of, term))
         else {
             return;
         };
         if own == theirs + 1 && end < (log.last_term(), log.last_index()) {
-            self.0 = Some(Search { of, term, ticks: own * raft.timing.campaign_step_ticks });
+            self.0 = Some(Search { of, term, ticks: own * raft.timing().campaign_step_ticks });
             self.campaign_in_turn(raft, may_campaign);
         }
     }
 
     /// The place of a voter in the order of campaigns, without the lost leader.
     fn place(raft: &RaftNode, id: ReplicaId, lost: ReplicaId, term: u64) -> Option<usize> {
-        let mut order: Vec<&Member> = raft.members.voting().collect();
+        let mut order: Vec<&Member> = raft.members().voting().collect();
         order.sort_unstable_by_key(|v| v.id);
         let n = order.len() as u64;
         let turn = |rank: usize| (rank as u64 + term) % n;

@@ -58,7 +58,7 @@ pub(crate) fn sole_leader() -> Group {
     let mut group = Group::bootstrapped(GroupInit { members, ..init(1, BOOTSTRAP_INDEX, false) }, false, at(0))
         .expect("its Raft settings are fixed and valid");
     group.set_node(crema_core::version::CROSS_SHARD_VERSION, false);
-    group.raft.raw.campaign().expect("a sole voter may campaign");
+    group.raft.consensus.campaign().expect("a sole voter may campaign");
     let mut out = Effects::default();
     group.note_role(at(0), &mut out);
     commit(&mut group, |_: &mut Group, _, _: &mut Effects| {}, &mut out);

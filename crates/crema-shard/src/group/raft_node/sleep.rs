@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 const SLEEP_ROUND_TICKS: usize = 4;
 
 #[derive(Default)]
-pub(in crate::group) struct Sleep {
+pub(super) struct Sleep {
     asleep: bool,
     quiet_ticks: usize,
     round: Option<SleepRound>,
@@ -21,18 +21,16 @@ struct SleepRound {
     ticks_left: usize,
 }
 
-impl Sleep {
+impl RaftNode {
     /// Counts a tick. Returns whether the leader still waits for the voters to agree.
-    pub(in crate::group) fn tick_round(&mut self) -> bool {
-        self.round.take_if(|round| {
+    pub(in crate::group) fn tick_sleep_round(&mut self) -> bool {
+        self.sleep.round.take_if(|round| {
             round.ticks_left -= 1;
             round.ticks_left == 0
         });
-        self.round.is_some()
+        self.sleep.round.is_some()
     }
-}
 
-impl RaftNode {
     /// Whether it does not tick.
     pub fn asleep(&self) -> bool {
         self.sleep.asleep
@@ -44,7 +42,7 @@ impl RaftNode {
         self.sleep.round = None;
         if self.sleep.asleep {
             self.sleep.asleep = false;
-            self.raw.raft.election_elapsed = 0;
+            self.consensus.set_silent_ticks(0);
         }
     }
 
@@ -67,8 +65,8 @@ impl RaftNode {
             return;
         }
         self.wake();
-        if self.node_of(self.raw.raft.leader_id) == Some(node) && !self.leads() {
-            self.raw.raft.election_elapsed = self.timing.election_ticks;
+        if self.node_of(self.consensus.leader()) == Some(node) && !self.leads() {
+            self.consensus.set_silent_ticks(self.timing.election_ticks);
         }
     }
 
@@ -81,8 +79,8 @@ impl RaftNode {
         out: &mut Effects,
     ) -> bool {
         let agrees = self.term() == term
-            && self.raw.raft.state == StateRole::Follower
-            && self.raw.raft.leader_id == leader.0
+            && self.consensus.role() == StateRole::Follower
+            && self.consensus.leader() == leader.0
             && self.last_index().0 == index
             && self.member(leader.0).is_some();
         if agrees {
@@ -110,13 +108,13 @@ impl RaftNode {
     pub(in crate::group) fn invite_to_sleep(&mut self, is_quiet: bool, out: &mut Effects) -> bool {
         let last = self.last_index().0;
         let knows_all = |p: &raft::Progress| p.matched == last && p.committed_index >= last;
-        if !is_quiet || !self.raw.raft.prs().iter().all(|(id, p)| *id == self.id.0 || knows_all(p)) {
+        if !is_quiet || !self.consensus.all_progress().all(|(id, p)| *id == self.id.0 || knows_all(p)) {
             self.sleep.quiet_ticks = 0;
             return false;
         }
         self.sleep.quiet_ticks += 1;
         // A heartbeat in the same tick would wake the receivers.
-        if self.sleep.quiet_ticks < self.timing.quiet_ticks || self.raw.has_ready() {
+        if self.sleep.quiet_ticks < self.timing.quiet_ticks || self.consensus.has_ready() {
             return false;
         }
         self.sleep.quiet_ticks = 0;
@@ -135,7 +133,7 @@ impl RaftNode {
     fn fall_asleep(&mut self) {
         self.sleep.asleep = true;
         self.sleep.round = None;
-        self.raw.raft.maybe_free_inflight_buffers();
-        self.raw.raft.r.raft_log.unstable.entries.shrink_to(16);
+        debug_assert_eq!(self.committed(), self.last_index(), "nothing would commit the rest");
+        self.consensus.free_buffers();
     }
 }

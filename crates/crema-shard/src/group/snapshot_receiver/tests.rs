@@ -42,7 +42,7 @@ fn take_at(r: &mut Group, ms: u64, chunk: &Chunk) -> Vec<(u32, Verdict)> {
 #[test]
 fn a_replica_without_a_state_also_asks_members_that_joined_later() {
     let mut r = voter(1);
-    let log = &mut r.raft.raw.raft.raft_log;
+    let log = &mut r.raft.consensus.for_test().raft_log;
     let step = ConfStep { change: ConfChangeKind::AddLearner(member(9)), epoch: Epoch(2) };
     let (entry_type, context) = (EntryType::EntryConfChangeV2, step.encode().into());
     let entry = Entry { entry_type, context, index: log.last_index() + 1, term: 1, ..Entry::default() };
@@ -110,7 +110,7 @@ fn on_disk_a_gap_starts_after_the_last_received_chunk() {
 /// The entries up to `last`, from the leader.
 fn append(r: &mut Group, last: u64) {
     let entries = (r.last_index().0 + 1..=last).map(|index| Entry { index, term: 1, ..Entry::default() });
-    let (index, log_term) = (r.last_index().0, r.raft.raw.raft.raft_log.last_term());
+    let (index, log_term) = (r.last_index().0, r.raft.consensus.log().last_term());
     let mut m =
         Message { msg_type: MessageType::MsgAppend, from: 1, to: 2, term: 1, index, log_term, ..Message::default() };
     m.set_entries(Vec::from_iter(entries).into());
@@ -186,7 +186,7 @@ fn a_state_stays_after_the_log_has_passed_the_snapshot() {
     append(&mut r, 9);
     assert!(r.take_ready(at(1), &mut Effects::default()).is_ok());
     r.raft.commit_to(LogIndex(9));
-    r.raft.raw.mut_store().compact(8);
+    r.raft.consensus.store_mut().compact(8);
     take_without_room(&mut r, &chunks[1..2], false);
     assert!(!r.state.lacks_state());
 }

@@ -10,7 +10,7 @@ fn snapshots_to_a_refusing_member_start_with_growing_delays() {
     let begins = |r: &mut Group, now: &mut u64| {
         let refused_at = *now;
         loop {
-            let _ = r.raft.raw.store().snapshot(0, 2);
+            let _ = r.raft.consensus.store().snapshot(0, 2);
             r.sender.tick(&mut r.raft, &mut r.state, true, at(*now));
             if r.sender.outgoing.is_some() {
                 return *now - refused_at;
@@ -40,7 +40,7 @@ fn snapshots_to_a_refusing_member_start_with_growing_delays() {
     // A successful transfer resets the delay.
     begins(&mut r, &mut now);
     let index = r.sender.needs_log_after(&r.raft).unwrap();
-    let progress = r.raft.raw.raft.mut_prs().get_mut(2).unwrap();
+    let progress = r.raft.consensus.for_test().mut_prs().get_mut(2).unwrap();
     progress.matched = index;
     r.sender.tick(&mut r.raft, &mut r.state, false, at(now));
     r.sender.stop(&mut r.raft, &mut r.state);
