@@ -99,7 +99,7 @@ impl Group {
     fn entries_to_lend(&self) -> usize {
         // A holder marks the keys of new entries before it acknowledges them, and that needs the machine.
         let is_needed = self.lending.least_work.is_none()
-            || self.follower_lease.is_held() && !planted(Mutant::HolderLends)
+            || self.leases.is_holder() && !planted(Mutant::HolderLends)
             || self.receiver.incoming()
             || self.receiver.installs(&self.raft);
         let (false, Machine::Data(machine)) = (is_needed, &self.state.machine) else { return 0 };
@@ -270,9 +270,8 @@ impl Group {
     fn members_changed(&mut self) {
         let raft = &mut self.raft;
         self.leading.iter_mut().for_each(|leading| leading.pacing.list_followers(raft));
-        self.follower_lease.forget(&self.state);
-        self.grants.forget_removed_holders(raft);
-        self.sender.members_changed(raft.members());
+        self.leases().members_changed();
+        self.sender.members_changed(self.raft.members());
     }
 
     // ---- states from elsewhere ---------------------------------------------------------------------------------

@@ -17,9 +17,9 @@ pub(super) struct LeaderState {
     pub(super) retention: Retention,
     /// See [`super::Group::hold_transfer`].
     pub(super) is_transfer_held: bool,
-    /// See [`super::Group::show_until`].
+    /// See [`super::leases::Leases::show_until`].
     pub(super) last_shown: Option<LogIndex>,
-    /// See [`super::Group::show_until`].
+    /// See [`super::leases::Leases::show_until`].
     pub(super) invalidated: Option<LogIndex>,
 }
 

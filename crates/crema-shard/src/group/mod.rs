@@ -26,6 +26,7 @@ mod backup;
 mod checkpoint_rule;
 mod clock;
 mod consensus;
+mod counts;
 mod disk;
 pub mod durable;
 mod follower_lease;
@@ -34,6 +35,7 @@ mod full_disks;
 mod grants;
 mod leader_state;
 mod lease;
+mod leases;
 mod loan;
 pub mod log_store;
 mod machine;
@@ -59,8 +61,10 @@ pub(crate) use apply::{AppliedEntry, Failure, OnApplied};
 pub use applying::Need;
 pub use backup::{BackupSource, MayBegin};
 pub use clock::GroupClock;
+pub use counts::ReplicaCounts;
 pub use disk::Disk;
 pub use lease::ReadMode;
+pub(crate) use leases::Renewing;
 pub use loan::{LEAST_LENT_WORK, Loan};
 pub use machine::{Machine, restore_machine};
 pub(crate) use pacing::DEFERRAL;
@@ -110,14 +114,8 @@ pub struct Group {
     forks: forks::Forks,
     succession: succession::Succession,
 
-    // Leases.
-    promise: lease::Promise,
-    renewal: lease::Renewal,
-    grants: grants::Grants,
-    follower_lease: follower_lease::FollowerLease,
+    leases: leases::LeaseState,
 
-    /// The context of the last round of reads. The first number is unique for each start.
-    read_context: (u64, u64),
     last_job_number: u64,
     /// Whether the last entry that has begun is a merge.
     is_merging: bool,
@@ -148,23 +146,6 @@ pub struct GroupInit {
     pub chunk_bytes: usize,
     /// Its part of [`crate::HostConfig::checkpoint_log_bytes`]. `None`: the log is in memory.
     pub checkpoint_log_bytes: Option<u64>,
-}
-
-/// What a replica has done as the leader.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct ReplicaCounts {
-    /// Reads answered under the lease.
-    pub leased: u64,
-    /// Reads answered after a round.
-    pub indexed: u64,
-    /// Rounds for reads or for the lease.
-    pub rounds: u64,
-    /// Requests answered through the log.
-    pub writes: u64,
-    /// Elections won.
-    pub elections: u64,
-    /// Leases that ran out while their renewal was under way.
-    pub leases_lost: u64,
 }
 
 /// The transfers of one replica.
@@ -203,7 +184,7 @@ impl Group {
         let hard = HardState { term: stored.term, vote: stored.vote, commit: start.index, ..HardState::default() };
         let log = MemLog::recovered(start.index, start.term, start.members.to_raft(), hard);
         let mut group = Group::new(init, log, (start.index, start.term), now)?;
-        group.promise = lease::Promise::after_restart(now.mono, group.raft.timing());
+        group.leases().restarted(now.mono);
         group.state.clock.was_away();
         group.disk.recover(&group.state, stored);
         Ok(group)
@@ -287,11 +268,7 @@ impl Group {
             membership: Default::default(),
             forks: Default::default(),
             succession: Default::default(),
-            promise: Default::default(),
-            renewal: lease::Renewal::new(init.read_mode),
-            grants: Default::default(),
-            follower_lease: Default::default(),
-            read_context: (init.context_prefix, 0),
+            leases: leases::LeaseState::new(init.read_mode, init.context_prefix),
             last_job_number: 0,
             is_merging: false,
             is_node_busy: false,
@@ -321,6 +298,12 @@ impl Group {
 
     pub(crate) fn disk_mut(&mut self) -> &mut Disk {
         &mut self.disk
+    }
+
+    #[inline]
+    pub(crate) fn leases(&mut self) -> leases::Leases<'_> {
+        let Group { leases: own, raft, state, leading, counts, .. } = self;
+        leases::Leases { own, raft, state, leading, counts }
     }
 
     pub(crate) fn shard(&self) -> ShardId {

@@ -13,7 +13,7 @@ use crate::message::{Body, Envelope, announce};
 use bytes::Bytes;
 use crema_core::log::snapshot::SnapshotStep;
 use crema_core::mutant::{Mutant, planted};
-use crema_core::{LogIndex, MonoTime, NodeId, Now, ReplicaId};
+use crema_core::{LogIndex, MonoTime, Now};
 use raft::ReadState;
 use raft::eraftpb::{Entry, Message, MessageType};
 
@@ -39,7 +39,7 @@ impl Group {
     /// Appends entries, and returns the index of the first one. `None` if too much is uncommitted: nothing is appended.
     pub(crate) fn propose(&mut self, payloads: Vec<Bytes>, now: MonoTime) -> Option<u64> {
         let Group { raft, leading: Some(leading), .. } = self else { return None };
-        let may_defer = self.is_node_busy && !self.grants.has_holders();
+        let may_defer = self.is_node_busy && !self.leases.has_holders();
         leading.pacing.pace(raft, payloads.iter().map(Bytes::len).sum(), may_defer, now);
         let first = raft.last_index().0 + 1;
         if !raft.consensus.propose(payloads) {
@@ -126,14 +126,6 @@ impl Group {
         }))
     }
 
-    /// The replica on that node, if this entry needs no other one: no vote, no holder, and no cache of a client. A later
-    /// holder must then have the entry.
-    pub(crate) fn commit_with(&mut self, node: NodeId, index: LogIndex) -> Option<ReplicaId> {
-        let other = self.raft.majority_with(node).filter(|_| !self.grants.has_holders() && !self.state.tracks())?;
-        self.leading.as_mut()?.reported_early = index;
-        Some(other)
-    }
-
     /// The last work of a round: a shorter log, one chunk of a snapshot and of a checkpoint, and the leases for followers.
     pub(crate) fn end_round(&mut self, now: Now, out: &mut Effects) {
         if let Some(leading) = self.leading.as_mut().filter(|_| Retention::is_due(&self.raft)) {
@@ -147,14 +139,7 @@ impl Group {
         if let Some(machine) = self.data_mut().filter(|machine| machine.is_sweeping()) {
             out.has_more |= matches!(machine.snapshot_step(0), SnapshotStep::Sweeping);
         }
-        if self.grants.has_asks() {
-            match (self.renewal.allows_lease(&self.raft), &mut self.leading) {
-                (true, Some(leading)) if leading.last_shown.is_none() => {
-                    self.grants.answer_asks(&mut self.raft, &self.state, leading, now, out)
-                }
-                _ => self.grants.refuse_asks(),
-            }
-        }
+        self.leases().answer_asks(now, out);
     }
 
     /// Freeing a million keys takes longer than a round may, so the shell does it.
@@ -186,20 +171,8 @@ impl Group {
             return;
         }
         Forks::tell_before_request(&self.raft, &m, out);
-        if self.grants.has_holders() {
-            if m.msg_type == MessageType::MsgTimeoutNow && !planted(Mutant::TransferUnderGrant) {
-                // A forced vote ignores promises. The end of the last grant repeats this message.
-                return self
-                    .leading
-                    .iter()
-                    .for_each(|leading| self.grants.revoke(&self.raft, &self.state, leading, now, out));
-            }
-            let applied = self.applied();
-            let shown = self.leading.as_ref().map_or(applied, |leading| leading.shown_to_holders(applied)).0;
-            if m.commit > shown && !planted(Mutant::HolderAheadOfLeader) {
-                // A holder must not show a write before the leader does.
-                (m.commit, m.commit_term) = (shown, 0);
-            }
+        if self.leases.has_holders() && !self.leases().prepare_for_holders(&mut m, now, out) {
+            return;
         }
         if m.msg_type == MessageType::MsgTimeoutNow && self.leading.as_ref().is_some_and(|l| l.is_transfer_held) {
             return;

@@ -8,10 +8,10 @@ use super::snapshot_receiver::NeedsLog;
 use crate::disk_room::DiskRoom;
 use crate::effect::{Effects, LogWrite};
 use crate::members::Member;
-use crate::message::{Body, Envelope, LeaseStep};
+use crate::message::{Body, Envelope};
 use crema_core::mutant::{Mutant, planted};
 use crema_core::store::KeyUses;
-use crema_core::{LogClock, LogIndex, MonoTime, NodeId, Now, Process, ReplicaId, Term};
+use crema_core::{LogClock, NodeId, Now, Process, ReplicaId};
 use raft::eraftpb::{Message, MessageType};
 use std::time::Duration;
 
@@ -66,7 +66,7 @@ impl Group {
                 self.rest_if(sleeps);
             }
             Body::Lease { term, step, .. } => {
-                self.take_lease_step((id, from.1), term, step, envelope.log_time, now, out)
+                self.leases().take_step((id, from.1), term, step, envelope.log_time, now, out)
             }
             Body::Raft(m) => {
                 let last = self.last_index().0;
@@ -140,15 +140,15 @@ impl Group {
         if let Some(leading) = self.leading.as_mut().filter(|_| acknowledges && self.raft.leads()) {
             leading.pacing.acknowledged(sender, m.index, now.mono);
             leading.state_quorum.take_acknowledgement(&m);
-            m.index = self.grants.limit_acknowledgement(&mut self.raft, sender, m.index);
+            m.index = self.leases().limit_acknowledgement(sender, m.index);
         }
         self.raft.consensus.step(m);
         self.receiver.drop_outdated(&self.raft, &self.state);
         let consensus = &self.raft.consensus;
         if from_leader && consensus.leader() == sender && consensus.term() == term {
-            self.promise.renew(from, now.mono, self.raft.timing());
+            self.leases().heard_leader(from, now.mono);
             self.succession.end();
-            if consensus.log().last_term() == term {
+            if self.raft.consensus.log().last_term() == term {
                 self.state.clock.hear_leader(term, log_time, true, now);
             }
         }
@@ -156,31 +156,6 @@ impl Group {
         if let Some(log) = candidate {
             let may_campaign = self.may_campaign(now);
             self.succession.overtake(&mut self.raft, ReplicaId(sender), log, may_campaign);
-        }
-    }
-
-    fn take_lease_step(
-        &mut self,
-        (from, process): (ReplicaId, Process),
-        term: Term,
-        step: LeaseStep,
-        log_time: u64,
-        now: Now,
-        out: &mut Effects,
-    ) {
-        match step {
-            LeaseStep::Release(at) => _ = self.grants.end_grants_to(&mut self.raft, process, at),
-            _ if term != self.term() => {}
-            LeaseStep::Ask(at) if self.leads() => {
-                self.raft.wake();
-                self.send_deferred();
-                self.grants.ask(from, process, at);
-            }
-            LeaseStep::Ask(_) => {}
-            LeaseStep::Grant(asked, index) => {
-                self.follower_lease.take_grant(&self.raft, &self.state, asked, index, log_time, now.mono)
-            }
-            LeaseStep::Revoke => self.follower_lease.release(&self.raft, &self.state, now, out),
         }
     }
 
@@ -194,8 +169,8 @@ impl Group {
 
     /// A process has ended. If it led this group, ends the promise to it. Returns whether it has led, or held a lease.
     pub(crate) fn process_ended(&mut self, node: NodeId, process: Process, now: Now) -> bool {
-        let was_holder = self.grants.end_grants_to(&mut self.raft, process, MonoTime(u64::MAX));
-        if self.raft.cannot_serve() || !self.promise.end(node, process) {
+        let was_holder = self.leases().end_grants_to(process);
+        if self.raft.cannot_serve() || !self.leases().end_promise_to(node, process) {
             return was_holder;
         }
         self.raft.wake_if_asleep();
@@ -235,12 +210,8 @@ impl Group {
         present: impl Fn(&Member) -> bool,
         out: &mut Effects,
     ) {
-        let has_run_out =
-            self.leading.as_ref().is_some_and(|leading| !leading.lease.suspended()) && !self.holds_lease(now);
-        self.counts.leases_lost += u64::from(self.renewal.set_renewing(false) && has_run_out);
+        self.leases().tick(now, out);
         let Group { raft, state, disk, sender, receiver, .. } = self;
-        self.grants.expire(raft, now.mono);
-        self.leading.iter_mut().for_each(|leading| self.grants.review(raft, state, leading, now, out));
         receiver.expire(raft, state, disk, now.mono);
         disk.tick(state);
         let without_entries =
@@ -266,7 +237,6 @@ impl Group {
             }
             None => {
                 raft.awaited.members.clear();
-                self.follower_lease.tick(raft, state, &mut self.renewal, now, out);
             }
         }
     }
@@ -342,11 +312,9 @@ impl Group {
         }
         self.state.clock.wait_for_phase(now);
         self.counts.elections += 1;
-        self.grants = Default::default();
         let leading = self.leading.insert(LeaderState::default());
         leading.pacing.list_followers(&mut self.raft);
-        // The empty entry that starts a leadership counts as a proposal. None of its messages has left yet.
-        leading.lease.proposed(self.raft.last_index().0, now.mono);
+        self.leases().began_to_lead(now.mono);
     }
 
     fn stop_leading(&mut self) {
@@ -436,88 +404,12 @@ impl Group {
 
     /// Whether it can answer a linearizable read without messages.
     pub fn holds_lease(&self, now: Now) -> bool {
-        self.renewal.allows_lease(&self.raft)
-            && self.leading.as_ref().is_some_and(|leading| leading.lease.holds(now.mono))
+        self.leases.is_held_by(&self.raft, self.leading.as_ref(), now.mono)
     }
 
     /// Whether it must not vote for another candidate.
     pub fn promised(&self, now: Now) -> bool {
-        self.promise.binds(now.mono) && !planted(Mutant::NoPromise)
-            || self.grants.forbids_vote(now.mono) && !self.raft.leads()
-    }
-
-    /// Opens the keys to readers on other threads while it has a lease, unless it leads and the caches of clients are behind.
-    pub(crate) fn publish(&mut self, caches_are_current: bool, now: Now) {
-        let own = self.leading.as_ref().filter(|leading| leading.last_shown.is_none()).map(|leading| &leading.lease);
-        let own =
-            own.filter(|lease| self.renewal.allows_lease(&self.raft) && !lease.suspended()).map(|lease| lease.until());
-        let until = self.follower_lease.publish_tail(&self.raft, &self.state, now.mono).or(own);
-        let Some(machine) = self.data() else { return };
-        machine.published().set_has_lease(own.is_some() || self.follower_lease.is_held());
-        match until.filter(|_| caches_are_current && !machine.has_prepared_effects() && !machine.hides_keys()) {
-            Some(until) => {
-                let running = self.state.clock.running();
-                machine.published().set_clock_is_coarse(self.follower_lease.has_coarse_clock());
-                machine.published().set_clock(self.follower_lease.latest_clock().map_or(running, |at| at.max(running)));
-                machine.published().cell().open(self.term().0, machine.epoch().0, until.0);
-            }
-            None => self.state.close_cell(),
-        }
-    }
-
-    /// Reads under a lease must not see entries after these: `last` while messages are on their way, and `invalidated` while
-    /// the caches of clients are behind.
-    pub(crate) fn show_until(&mut self, last: Option<LogIndex>, invalidated: Option<LogIndex>) {
-        if let Some(leading) = &mut self.leading {
-            (leading.last_shown, leading.invalidated) = (last, invalidated);
-        }
-    }
-
-    /// A read has used the lease, perhaps on another thread.
-    pub(crate) fn lease_used(&mut self) {
-        self.renewal.lease_used();
-    }
-
-    /// Call this with each tick of a leader. It renews the lease while reads use it. A suspended lease needs an entry:
-    /// `propose` returns whether it has queued one. Returns the context of a round that has begun.
-    pub(crate) fn renew_lease(
-        &mut self,
-        is_in_round: bool,
-        propose: impl FnOnce(&mut Group) -> bool,
-        now: Now,
-    ) -> Option<u64> {
-        let mut context = None;
-        if self.renewal.take_wanted() && self.renewal.allows_lease(&self.raft) {
-            self.raft.postpone_sleep();
-            let (lease, early) = (&self.leading.as_ref()?.lease, self.raft.timing().lease() * 3 / 4);
-            if !lease.suspended() {
-                context = (lease.until() < now.mono.after(early) && !is_in_round).then(|| self.begin_round());
-            } else if lease.needs_entry() && !self.raft.is_transferring() && propose(self) {
-                self.leading.as_mut()?.lease.expect_entry();
-            }
-        }
-        self.renewal.set_renewing(self.holds_lease(now) && (is_in_round || context.is_some()));
-        context
-    }
-
-    /// Asks a majority whether it still leads. Returns the context of the answer.
-    pub(crate) fn begin_round(&mut self) -> u64 {
-        self.counts.rounds += 1;
-        let (prefix, context) = &mut self.read_context;
-        *context += u64::from(!planted(Mutant::ReusedReadContext));
-        self.raft.consensus.read_index([prefix.to_le_bytes(), context.to_le_bytes()].concat());
-        *context
-    }
-
-    /// A majority has answered the round that began at `issued`.
-    pub(crate) fn round_confirmed(&mut self, issued: MonoTime, now: MonoTime) {
-        let from = if planted(Mutant::LeaseFromReply) { now } else { issued };
-        self.leading.iter_mut().for_each(|leading| leading.lease.confirmed(from, self.raft.timing()));
-    }
-
-    /// The node stops soon, and writes must not wait for it.
-    pub(crate) fn release_lease_for_good(&mut self, now: Now, out: &mut Effects) {
-        self.follower_lease.release_for_good(&self.raft, &self.state, now, out);
+        self.leases.forbid_vote(&self.raft, now.mono)
     }
 }
 

@@ -237,7 +237,8 @@ impl Leader {
 
     #[inline]
     fn limit_shown(&self, group: &mut Group, now: MonoTime) {
-        group.show_until(self.publishing.last_shown(group.applied()), self.tracking.behind_at(group, now));
+        let (last, invalidated) = (self.publishing.last_shown(group.applied()), self.tracking.behind_at(group, now));
+        group.leases().show_until(last, invalidated);
     }
 
     pub(crate) fn release_answers(&mut self, group: &mut Group, now: MonoTime, out: &mut Effects) {
@@ -259,7 +260,10 @@ impl Leader {
 
     /// A majority has answered a round.
     pub(crate) fn round_confirmed(&mut self, group: &mut Group, (context, index): (u64, u64), now: MonoTime) {
-        self.reading.confirmed(context, index).into_iter().for_each(|issued| group.round_confirmed(issued, now));
+        self.reading
+            .confirmed(context, index)
+            .into_iter()
+            .for_each(|issued| group.leases().round_confirmed(issued, now));
     }
 
     /// Answers the requests of the last applied entry.

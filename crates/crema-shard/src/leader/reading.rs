@@ -11,7 +11,7 @@ use super::queue::Queue;
 use super::rounds::{Read, Rounds};
 use super::tracking::Tracking;
 use crate::effect::Effects;
-use crate::group::Group;
+use crate::group::{Group, Renewing};
 use crate::links::link::Room;
 use crate::message::{Answer, Ticket, only_op};
 use crema_core::mutant::{Mutant, planted};
@@ -118,16 +118,19 @@ impl Reading {
     pub(super) fn begin_round(&mut self, group: &mut Group, now: MonoTime) {
         // raft-rs silently drops a ReadIndex before the first commit of the term.
         if self.rounds.wants_round() && group.leads() && group.raft().has_committed_in_term() {
-            group.lease_used();
-            self.rounds.begin(group.begin_round(), now);
+            group.leases().used();
+            self.rounds.begin(group.leases().begin_round(), now);
         }
     }
 
     /// Call this with each tick.
     pub(super) fn renew_lease(&mut self, group: &mut Group, queue: &mut Queue, now: Now) {
-        let propose = |group: &mut Group| queue.command(group, encode_advance(group.stamp(now)));
-        if let Some(context) = group.renew_lease(self.rounds.in_round(), propose, now) {
-            self.rounds.begin(context, now.mono);
+        match group.leases().renew(self.rounds.in_round(), now) {
+            Renewing::Round(context) => self.rounds.begin(context, now.mono),
+            Renewing::NeedsEntry if queue.command(group, encode_advance(group.stamp(now))) => {
+                group.leases().expect_entry()
+            }
+            Renewing::NeedsEntry | Renewing::Nothing => {}
         }
     }
 
@@ -175,7 +178,7 @@ impl Reading {
         let indexed = ready.len();
         if !self.rounds.is_empty() && group.holds_lease(now) {
             self.rounds.take_all(&mut ready);
-            group.lease_used();
+            group.leases().used();
         }
         let counts = &mut group.counts;
         counts.indexed += indexed as u64;

@@ -306,7 +306,7 @@ impl Replica {
         let are_current = self.led().is_none_or(|Led { group, leader, participant }| {
             leader.caches_are_current(group, now.mono) && !participant.delays_reads()
         });
-        self.group.publish(are_current, now);
+        self.group.leases().publish(are_current, now);
     }
 
     // ---- its end -----------------------------------------------------------------------------------------------

@@ -220,7 +220,7 @@ impl Replicas {
 
     /// A read has used the lease, perhaps on another thread.
     pub fn lease_used(&mut self, shard: ShardId, out: &mut Effects) {
-        self.with_raft(shard, out, |r, _| r.group_mut().lease_used());
+        self.with_raft(shard, out, |r, _| r.group_mut().leases().used());
     }
 
     /// Local replicas that do not sleep, the meta group's last.
@@ -647,7 +647,7 @@ impl Replicas {
     /// The node stops soon, and writes must not wait for its followers.
     pub(crate) fn release_leases(&mut self, now: Now, out: &mut Effects) {
         for shard in Vec::from_iter(self.iter().map(Replica::shard)) {
-            self.with(shard, out, |replica, out| replica.group_mut().release_lease_for_good(now, out));
+            self.with(shard, out, |replica, out| replica.group_mut().leases().release_for_good(now, out));
         }
     }
 

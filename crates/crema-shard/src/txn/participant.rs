@@ -548,7 +548,7 @@ impl Participant {
         let Some(Logging { job, index: Some(index), ticket, early }) = self.logging.as_mut().filter(|_| is_due) else {
             return;
         };
-        let replica = group.commit_with(ticket.origin, *index);
+        let replica = group.leases().commit_with(ticket.origin, *index);
         *early = if replica.is_some() { EarlyReport::Sent } else { EarlyReport::None };
         let report = replica.map(|replica| TxnReport::Appended { replica, term: group.term(), index: *index });
         out.host.answers.extend(report.map(|report| (group.shard(), *ticket, Answer::report(*job, report))));
