@@ -39,7 +39,7 @@ impl Reservations {
         let mut report = Some(BackupReport::Ended(BackupEnd::Lost));
         if !shard.is_meta() && cx.replicas.get(shard).is_some() {
             cx.replicas.input(shard, &mut cx.out, |replica, _| {
-                report = replica.group_mut().backup_step(backup, step, self.until.len());
+                report = replica.group_mut().snapshots().backup_step(backup, step, self.until.len());
                 if replica.group().source.backup() == Some(backup) {
                     self.until.insert(shard, now.after(LEASE));
                 }
@@ -66,7 +66,7 @@ impl Reservations {
         let is_short = limit != 0 && bytes > limit / MEMORY_PARTS;
         for (shard, _) in self.until.iter().filter(|(_, until)| is_short || now >= **until) {
             let why = if is_short { BackupEnd::Memory } else { BackupEnd::Lost };
-            cx.replicas.input(*shard, &mut cx.out, |replica, _| replica.group_mut().end_backup(why));
+            cx.replicas.input(*shard, &mut cx.out, |replica, _| replica.group_mut().snapshots().end_backup(why));
         }
     }
 }

@@ -287,7 +287,7 @@ impl Group {
         let unknown = || Failure(format!("raft-rs accepted a snapshot at {index} that this replica does not have"));
         let Prepared { point, machine } = self.receiver.take_accepted(index, term, ready).ok_or_else(unknown)?;
         self.sender.forget_state();
-        self.end_backup(BackupEnd::Lost);
+        self.snapshots().end_backup(BackupEnd::Lost);
         self.raft.consensus.store_mut().restore(index, term);
         let before = if self.state.is_blank { LogIndex(index) } else { self.applied() };
         match (&mut self.state.machine, machine) {
@@ -367,7 +367,7 @@ impl Group {
 
     /// It goes on like a member with a damaged checkpoint.
     pub(crate) fn lose_state(&mut self, out: &mut Effects) {
-        self.stop_walks();
+        self.snapshots().stop_walks();
         if self.raft.consensus.role() != StateRole::Follower {
             self.raft.consensus.become_follower();
         }

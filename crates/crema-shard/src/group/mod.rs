@@ -48,6 +48,7 @@ mod retention;
 mod roles;
 mod snapshot_receiver;
 mod snapshot_sender;
+mod snapshots;
 mod state;
 mod state_quorum;
 mod succession;
@@ -76,10 +77,10 @@ use crate::attendance::Attendance;
 use crate::effect::Effects;
 use crate::input::{JobId, TaskId};
 use crate::members::{Member, Members};
-use crate::message::{BackupEnd, BackupReport, BackupStep, Chunk, ChunkAck, ReplicaReport};
+use crate::message::{Chunk, ReplicaReport};
 use crate::timing::Timing;
 use crema_core::task::Runner;
-use crema_core::{Epoch, LogIndex, LogTime, MonoTime, NodeId, Now, Published, ReplicaId, ShardId, StateMachine, Term};
+use crema_core::{Epoch, LogIndex, LogTime, MonoTime, Now, Published, ReplicaId, ShardId, StateMachine, Term};
 use durable::Recovered;
 use log_store::{BOOTSTRAP_INDEX, MemLog};
 use raft::eraftpb::HardState;
@@ -306,6 +307,12 @@ impl Group {
         leases::Leases { own, raft, state, leading, counts }
     }
 
+    #[inline]
+    pub(crate) fn snapshots(&mut self) -> snapshots::Snapshots<'_> {
+        let Group { raft, state, disk, full_disks, sender, receiver, source, .. } = self;
+        snapshots::Snapshots { raft, state, disk, full_disks, sender, receiver, source }
+    }
+
     pub(crate) fn shard(&self) -> ShardId {
         self.raft.shard()
     }
@@ -413,48 +420,6 @@ impl Group {
         if is_short && !is_needed && self.receiver.shed(&mut self.raft, &self.state, needs_log) {
             tracing::info!(shard = %self.shard(), "dropped the outdated data to make room for a snapshot");
             self.lose_state(out);
-        }
-    }
-
-    pub(crate) fn chunk_acked(&mut self, from: NodeId, ack: ChunkAck, now: Now) {
-        self.sender.chunk_acked(&mut self.raft, &mut self.state, from, ack, now);
-    }
-
-    /// Chunks to this node may be lost.
-    pub(crate) fn snapshot_interrupted(&mut self, node: NodeId) {
-        self.sender.interrupted(node);
-    }
-
-    /// A chunk of a checkpoint or of a received snapshot is on disk. With `None`, the file was deleted for lack of room.
-    pub(crate) fn checkpoint_written(&mut self, file: u64, seq: Option<u32>, out: &mut Effects) {
-        match seq {
-            _ if self.raft.has_failed() => {}
-            Some(seq) => {
-                self.receiver.chunk_written(&self.raft, file, seq, out);
-                self.disk.checkpoint_written(&self.raft, file, seq, out);
-            }
-            None => {
-                self.receiver.file_dropped(&self.raft, file, out);
-                self.disk.file_dropped(&mut self.state, file);
-            }
-        }
-    }
-
-    /// So many replicas of the node are `reserved`.
-    pub(crate) fn backup_step(&mut self, backup: u64, step: BackupStep, reserved: usize) -> Option<BackupReport> {
-        self.source.step(&mut self.raft, &mut self.state, &self.disk, &mut self.sender, (backup, step), reserved)
-    }
-
-    pub(crate) fn end_backup(&mut self, why: BackupEnd) {
-        self.source.end(&mut self.state, why);
-    }
-
-    /// Ends all that reads a snapshot of the state.
-    pub(crate) fn stop_walks(&mut self) {
-        self.source.end(&mut self.state, BackupEnd::Lost);
-        self.disk.stop_checkpoint(&mut self.state);
-        if self.sender.reads() {
-            self.sender.stop(&mut self.raft, &mut self.state);
         }
     }
 

@@ -11,7 +11,6 @@ use super::unpersisted::WaitingReady;
 use crate::effect::Effects;
 use crate::message::{Body, Envelope, announce};
 use bytes::Bytes;
-use crema_core::log::snapshot::SnapshotStep;
 use crema_core::mutant::{Mutant, planted};
 use crema_core::{LogIndex, MonoTime, Now};
 use raft::ReadState;
@@ -133,12 +132,7 @@ impl Group {
             let sent = self.sender.needs_log_after(&self.raft);
             leading.retention.truncate(&mut self.raft, &self.state, sent, now.mono);
         }
-        self.sender.send_chunk(&mut self.raft, &mut self.state, now, out);
-        self.disk.write_chunk(&self.raft, &mut self.state, self.sender.chunk_bytes(), out);
-        // The next snapshot or checkpoint waits until an abandoned one is cleaned up.
-        if let Some(machine) = self.data_mut().filter(|machine| machine.is_sweeping()) {
-            out.has_more |= matches!(machine.snapshot_step(0), SnapshotStep::Sweeping);
-        }
+        self.snapshots().make_chunks(now, out);
         self.leases().answer_asks(now, out);
     }
 

@@ -211,22 +211,8 @@ impl Group {
         out: &mut Effects,
     ) {
         self.leases().tick(now, out);
-        let Group { raft, state, disk, sender, receiver, .. } = self;
-        receiver.expire(raft, state, disk, now.mono);
-        disk.tick(state);
-        let without_entries =
-            raft.members().all().filter(|member| self.full_disks.withholds_entries(raft, member, disk));
-        without_entries.for_each(|member| sender.postpone(member.id, now.mono));
-        let gives_way =
-            disk.yield_to_snapshot(raft, state, may.snapshot && sender.voter_awaits_snapshot(raft, now.mono));
-        if !receiver.installing() && !receiver.incoming() {
-            disk.drop_abandoned_file(raft, out);
-            if may.checkpoint && !gives_way && !sender.sends() {
-                disk.begin_due_checkpoint(raft, state, out);
-            }
-        }
-        receiver.ask_for_state(raft, state, now.mono, out);
-        sender.tick(raft, state, may.snapshot, now);
+        self.snapshots().tick(may, now, out);
+        let Group { raft, state, sender, .. } = self;
         match &mut self.leading {
             Some(leading) => {
                 // A merge can have moved it.

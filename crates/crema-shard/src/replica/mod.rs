@@ -343,7 +343,7 @@ impl Replica {
         self.reclaim(out);
         match merge::begin_handover(&mut self.group, merge, gets_state) {
             Handover::State(()) => {
-                self.group.stop_walks();
+                self.group.snapshots().stop_walks();
                 self.dissolve(out);
                 self.group.be_absorbed().map_or(Handover::Never, Handover::State)
             }

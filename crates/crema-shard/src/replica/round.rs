@@ -186,7 +186,7 @@ fn on_applied<'a>(leading: &'a mut Option<Box<Leading>>, children: &'a mut Child
 
 /// The last entry was a split or a merge.
 fn follow_slots(leading: &mut Option<Box<Leading>>, group: &mut Group, is_merge: bool, now: Now, out: &mut Effects) {
-    group.stop_walks();
+    group.snapshots().stop_walks();
     group.disk_mut().owe_checkpoint();
     leading.iter_mut().for_each(|leading| leading.leader.follow_slots(group, is_merge, now.mono, out));
     group.raft_mut().announce_commit();

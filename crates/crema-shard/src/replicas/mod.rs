@@ -436,14 +436,14 @@ impl Replicas {
         out: &mut Effects,
     ) {
         if self.get(shard).is_some_and(|r| r.id() == replica) {
-            self.input(shard, out, |r, out| r.group_mut().checkpoint_written(file, seq, out));
+            self.input(shard, out, |r, out| r.group_mut().snapshots().checkpoint_written(file, seq, out));
         }
     }
 
     /// Takes the acknowledgement of a chunk.
     pub fn chunk_acked(&mut self, from: NodeId, ack: ChunkAck, now: Now, out: &mut Effects) {
         if self.get(ack.shard).is_some_and(|r| r.id() == ack.to) {
-            self.input(ack.shard, out, |r, _| r.group_mut().chunk_acked(from, ack, now));
+            self.input(ack.shard, out, |r, _| r.group_mut().snapshots().chunk_acked(from, ack, now));
         }
     }
 
@@ -552,7 +552,7 @@ impl Replicas {
 
     /// Chunks to `node` were dropped.
     pub fn snapshot_interrupted(&mut self, node: NodeId, out: &mut Effects) {
-        self.with_all(out, |r| r.group_mut().snapshot_interrupted(node));
+        self.with_all(out, |r| r.group_mut().snapshots().interrupted(node));
     }
 
     /// Wakes a sleeping replica.

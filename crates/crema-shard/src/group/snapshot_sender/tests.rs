@@ -22,7 +22,7 @@ fn snapshots_to_a_refusing_member_start_with_growing_delays() {
     let answer = |r: &mut Group, now: u64, verdict| {
         let transfer = r.sender.transfers;
         let ack = ChunkAck { shard: SHARD, from: ReplicaId(2), to: ReplicaId(1), transfer, next: 0, verdict };
-        r.chunk_acked(NodeId(2), ack, at(now));
+        r.snapshots().chunk_acked(NodeId(2), ack, at(now));
         assert!(r.sender.outgoing.is_none());
     };
     let refuse = |r: &mut Group, now| answer(r, now, Verdict::Refused);
