@@ -86,12 +86,17 @@ impl Leader {
         self.scripts.stop_job();
     }
 
-    /// Whether nothing can be proposed before a job ends, or an entry is applied.
-    pub(crate) fn waits_for_script(&self, group: &Group) -> bool {
-        match self.scripts.has_job() {
-            true => self.scripts.is_running(),
-            false => self.queues.shard.has_scripts() && group.applied() < group.last_index(),
-        }
+    pub(crate) fn has_running_job(&self) -> bool {
+        self.scripts.is_running()
+    }
+
+    pub(crate) fn has_queued_scripts(&self) -> bool {
+        self.queues.shard.has_scripts()
+    }
+
+    /// Whether the next job waits until the log is applied.
+    pub(crate) fn next_job_waits(&self, group: &Group) -> bool {
+        !self.scripts.has_job() && self.has_queued_scripts() && group.applied() < group.last_index()
     }
 
     /// Proposes what may be proposed while scripts are queued, or starts a job.

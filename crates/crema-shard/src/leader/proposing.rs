@@ -27,6 +27,10 @@ pub(super) struct Unproposed {
 
 impl Leader {
     pub(crate) fn propose_writes(&mut self, group: &mut Group, next: NextJob, now: Now, out: &mut Effects) {
+        debug_assert!(
+            !self.is_between_chunks() && !self.is_reshaping(group) && !self.has_running_job(),
+            "the gate is closed"
+        );
         if self.queues.shard.is_empty() {
             return;
         }
@@ -45,11 +49,14 @@ impl Leader {
         !self.queues.shard.has_scripts() && self.queues.cross_shard.is_empty() && self.unproposed.is_none()
     }
 
-    /// Proposes the queue while the machine is lent, unless a check would need that. Before a message, a whole round must
-    /// stop the readers on other threads.
+    pub(crate) fn has_memory_limit(&self) -> bool {
+        !self.memory.is_unlimited()
+    }
+
+    /// Proposes the whole queue while the machine is lent. The gate must be open.
     pub(crate) fn propose_unchecked(&mut self, group: &mut Group, now: Now, out: &mut Effects) {
-        let is_open = self.has_only_plain_writes() && !self.is_reshaping(group) && !self.publishing.expects_run;
-        if is_open && self.memory.is_unlimited() && group.raft().log_room().is_none() {
+        // Before a message, a whole round must stop the readers on other threads.
+        if !self.publishing.expects_run {
             let queue = self.queues.shard.take_all();
             self.propose_queued(group, queue, now, out);
         }
@@ -60,6 +67,10 @@ impl Leader {
         if queue.is_empty() {
             return;
         }
+        debug_assert!(
+            queue.iter().filter_map(Queued::write).all(|write| write.script.is_none()),
+            "only a job runs scripts"
+        );
         let stamp = group.stamp(now);
         let wall_offset = now.wall_offset(stamp);
         let mut entries = Vec::new();

@@ -63,7 +63,7 @@ impl Replica {
 
     /// The round of a replica whose machine is lent. Entries go on into the logs, and commit.
     fn run_raft(&mut self, now: Now, out: &mut Effects, persist: &mut impl FnMut(u64)) -> Result<(), Failure> {
-        self.led_mut().into_iter().for_each(|(leading, group)| leading.leader.propose_unchecked(group, now, out));
+        self.propose(now, out);
         while self.take_ready(now, out, persist)? {}
         Ok(())
     }

@@ -233,9 +233,14 @@ impl Participant {
         self.lock.is_some()
     }
 
-    /// Whether the next lock waits only for the entries that are proposed already.
+    /// Whether an outcome is not proposed yet.
+    pub(crate) fn has_outcome(&self) -> bool {
+        self.outcome.is_some()
+    }
+
+    /// Whether a transaction or a split waits for the shard.
     pub(crate) fn is_lock_pending(&self) -> bool {
-        !self.waiting.is_empty() && self.batch_after.is_none()
+        !self.waiting.is_empty()
     }
 
     /// The state for which this transaction has the lock.
@@ -373,7 +378,7 @@ impl Participant {
         self.end_locks(leader, |_| true);
     }
 
-    /// Call this while nothing pauses the shard. Proposes the writes that may go first, and grants the next lock.
+    /// Call this while only a pending lock holds the shard. Proposes the writes that may go first, and grants the next lock.
     #[inline]
     pub(crate) fn propose_or_grant(
         &mut self,
@@ -382,10 +387,7 @@ impl Participant {
         now: Now,
         out: &mut Effects,
     ) -> Granted {
-        let Some(request) = self.waiting.front().copied() else {
-            leader.propose_writes(group, NextJob::MayFollow, now, out);
-            return Granted::NoOne;
-        };
+        let Some(request) = self.waiting.front().copied() else { return Granted::NoOne };
         leader.want_room(request.room);
         if self.batch_after.is_some() || !leader.has_wanted_room(group) || leader.has_job() {
             // Effects do not pass the queue, so nothing else would make room for them in time.

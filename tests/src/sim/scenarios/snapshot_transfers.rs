@@ -97,7 +97,7 @@ fn writes_do_not_wait_for_a_transfer_that_has_stalled() {
     let [lost, _] = s.others(leader);
     s.world.kill(lost);
     s.world.start(lost);
-    let waits = |w: &World| replica(w, leader).unwrap().write_gate() == Some(WriteGate::Backlog);
+    let waits = |w: &World| replica(w, leader).unwrap().write_gate() == Some(WriteGate::Backlog { room: 0 });
     assert!(write_until(&mut s, leader, 8_000, waits).is_some());
     for kind in [KIND_CHUNK, crema_shard::message::KIND_RELAYED] {
         s.world.blocks.push(Block { kind: Some(kind), ..Block::default() });
@@ -408,7 +408,7 @@ fn writes_keep_a_least_rate_beside_a_very_slow_transfer() {
     let [lost, _] = s.others(leader);
     s.world.kill(lost);
     s.world.start(lost);
-    let waits = |w: &World| replica(w, leader).unwrap().write_gate() == Some(WriteGate::Backlog);
+    let waits = |w: &World| replica(w, leader).unwrap().write_gate() == Some(WriteGate::Backlog { room: 0 });
     assert!(write_until(&mut s, leader, 8_000, waits).is_some());
     s.world.conditions.lags.insert((leader, lost), 400 * MS);
     let until = s.world.now() + 20_000 * MS;
