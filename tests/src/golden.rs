@@ -16,6 +16,7 @@ use crema_core::extras::offers::{LogPlace, OfferEntry, ValueOffer};
 use crema_core::extras::script_catalog::CatalogChange;
 use crema_core::extras::splits::{Merge, Split};
 use crema_core::extras::watches::WatchId;
+use crema_core::job::{LockedShard, Reserve};
 use crema_core::log::codec::{EntryBody, encode_remove, encode_serve_waiters};
 use crema_core::log::commit::{Decision, Step, encode_reply};
 use crema_core::log::snapshot::{Restore, SnapshotStep};
@@ -25,7 +26,6 @@ use crema_core::operation::{
     inspect::*, keys::*, keyspace::*, large, lock::*, number::*, rename::*, script, string::*, watch,
 };
 use crema_core::reply::{Packed, decode_outcome, encode_outcome};
-use crema_core::script_job::{LockedShard, Reserve};
 use crema_core::*;
 use crema_shard::cluster::table::{Departed, End, MetaCommand, Moving, Recreated, Recreation, Shape};
 use crema_shard::cluster::table::{Divided, InitialMembers, Intent, Origin};

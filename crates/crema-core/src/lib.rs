@@ -9,18 +9,18 @@
 //! arguments, so replicas have equal states, and a seed repeats a simulation.
 //!
 //! No module imports a higher one. From the bottom up: `base`, [`collection`] and [`value`]; [`store`] and [`extras`];
-//! `syntax` and [`resp`]; [`operation`]; [`command`]; [`log`]; [`script_job`]; [`state_machine`].
+//! `syntax` and [`resp`]; [`operation`]; [`command`]; [`log`]; [`job`]; [`state_machine`].
 
 mod base;
 pub mod collection;
 pub mod command;
 pub mod extras;
+pub mod job;
 pub mod leased;
 pub mod log;
 pub mod operation;
 pub mod reply;
 pub mod resp;
-pub mod script_job;
 pub mod state_machine;
 pub mod store;
 pub mod syntax;

@@ -12,7 +12,7 @@ use crate::operator::{RecoverResult, VoterResult};
 use crate::view::RoutingView;
 use bytes::Bytes;
 use crema_core::collection::Garbage;
-use crema_core::script_job::{self, Job};
+use crema_core::job::{self, Job};
 use crema_core::task::Runner;
 use crema_core::{
     ClusterUuid, CodecError, Epoch, Incarnation, LogIndex, MonoTime, NodeId, OpError, ReplicaId, Reply, ShardId, Term,
@@ -471,7 +471,7 @@ pub struct Effects {
     /// The requests of these connections wait for long work. Their deadlines have moved, at most to these times.
     pub postponed: Vec<(ConnId, MonoTime)>,
     /// Answers to [`crate::Input::JobAsks`].
-    pub job_answers: Vec<(JobId, script_job::Answer)>,
+    pub job_answers: Vec<(JobId, job::Answer)>,
     /// Frames to send.
     pub sends: Vec<Send>,
     /// Frames that did not decode.

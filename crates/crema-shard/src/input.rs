@@ -4,7 +4,7 @@ use crate::message::Channel;
 use crate::operator::{RecoverRequest, VoterRequest};
 use bytes::Bytes;
 use crema_core::command::search::Search;
-use crema_core::script_job::{JobResult, Question};
+use crema_core::job::{JobResult, Question};
 use crema_core::{MonoTime, NodeId, Process, ReplicaId, ShardId, Slot, SlotRange, Term};
 use serde::{Deserialize, Serialize};
 

@@ -228,7 +228,7 @@ impl<'a> OpsRef<'a> {
         self.iter().any(|op| op.is_write())
     }
 
-    /// Whether the request needs a [`crate::script_job`].
+    /// Whether the request needs a [`crate::job`].
     #[inline]
     pub fn has_script(&self) -> bool {
         // A leader asks this of each write, so a single operation is not decoded.

@@ -1,4 +1,4 @@
-//! The operations behind scripts. See [`crate::script_job`].
+//! The operations behind scripts. See [`crate::job`].
 //!
 //! A gateway sends [`RunScript`]. In the log, [`ScriptEffects`] replaces it, or [`Refuse`] replaces its whole request.
 
@@ -10,7 +10,7 @@ use crate::resp::encode::{self, Proto};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
-/// A command for the leader's [`crate::script_job::Engine`], such as EVAL or FUNCTION LOAD. Replies with `Encoded`.
+/// A command for the leader's [`crate::job::Engine`], such as EVAL or FUNCTION LOAD. Replies with `Encoded`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RunScript<'a> {
     /// The slot of its first key; `None` if any shard can run it.

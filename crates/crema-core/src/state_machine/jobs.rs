@@ -1,4 +1,4 @@
-//! Gives jobs their requests, and the state for their write sets. See [`crate::script_job`].
+//! Gives jobs their requests, and the state for their write sets. See [`crate::job`].
 
 use super::StateMachine;
 use crate::error::OpError;
@@ -7,6 +7,7 @@ use crate::extras::commits::TxnId;
 use crate::extras::script_clock::ScriptClock;
 use crate::extras::session::SessionTag;
 use crate::extras::uploads::{Upload, Uploads};
+use crate::job::{Base, Job, JobRequest, Predecessor, Reserve, TxnSetup, TxnStart};
 use crate::log::codec::OpsRef;
 use crate::operation::cross_shard::CrossShard;
 use crate::operation::expiry::EntryTime;
@@ -14,7 +15,6 @@ use crate::operation::large::Uploaded;
 use crate::operation::run::Run;
 use crate::operation::watch::IfUnchanged;
 use crate::reply::Reply;
-use crate::script_job::{Base, Job, JobRequest, Predecessor, Reserve, TxnSetup, TxnStart};
 use crate::time::LogTime;
 
 impl StateMachine {

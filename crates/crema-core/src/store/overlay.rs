@@ -1,4 +1,4 @@
-//! Private changes on top of a table, for the write set of a [`crate::script_job`]. Meanwhile, the table may only
+//! Private changes on top of a table, for the write set of a [`crate::job`]. Meanwhile, the table may only
 //! get changes that the overlay has, too.
 //!
 //! Operations use [`Reader`] and [`Writer`], so they work alike on a table and on an overlay.

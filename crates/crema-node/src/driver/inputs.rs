@@ -3,7 +3,7 @@
 use super::outbox::Outbox;
 use super::{INPUT_QUEUE, Recover};
 use crate::peers::{Inbox, PeerBatch, Refused};
-use crema_core::script_job::{JobResult, Question};
+use crema_core::job::{JobResult, Question};
 use crema_core::{NodeId, ReplicaId, ShardId};
 use crema_shard::shape::{Change, Objection};
 use crema_shard::{

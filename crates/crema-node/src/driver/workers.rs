@@ -9,7 +9,7 @@ use crate::driver::{Input, Inputs};
 use crate::net::log_limit::LogLimit;
 use crate::resident::{CLAIMS, MemoryStops};
 use crema_core::MonoTime;
-use crema_core::script_job::{Answer, Engine, Job, Question, Shards, Stop, StopSignal};
+use crema_core::job::{Answer, Engine, Job, Question, Shards, Stop, StopSignal};
 use crema_shard::JobId;
 use std::cell::Cell;
 use std::collections::VecDeque;

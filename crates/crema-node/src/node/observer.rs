@@ -16,7 +16,7 @@ use crate::observe::report::{Appendix, Report, types_led};
 use crate::resident;
 use crate::resp::FrontConfig;
 use crate::resp::shared::stats::Counts;
-use crema_core::script_job::CrossShardScript;
+use crema_core::job::CrossShardScript;
 use crema_core::state_machine::Removed;
 use crema_core::{MonoTime, NodeId, Now, ShardId};
 use crema_shard::cluster::budget::data_limit;

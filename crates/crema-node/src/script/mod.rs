@@ -34,7 +34,7 @@ pub use without_lua::engine;
 
 #[cfg(not(feature = "scripts"))]
 mod without_lua {
-    use crema_core::script_job::{Engine, WithoutScripts};
+    use crema_core::job::{Engine, WithoutScripts};
 
     /// An engine that refuses each script.
     pub fn engine(_seed: u64, _front: Option<std::sync::Arc<crate::resp::FrontConfig>>) -> Box<dyn Engine> {
@@ -51,7 +51,7 @@ mod without_lua {
         fn run(
             &mut self,
             script: crema_core::operation::script::RunScript<'_>,
-            write_set: &std::rc::Rc<crema_core::script_job::WriteSet>,
+            write_set: &std::rc::Rc<crema_core::job::WriteSet>,
             reply: &mut bytes::BytesMut,
         ) -> Result<(), crema_core::OpError> {
             static LOGGED: std::sync::Once = std::sync::Once::new();

@@ -7,9 +7,9 @@ use crate::users::User;
 use bytes::BytesMut;
 use crema_core::command::{Args, Origin};
 use crema_core::extras::script_catalog::{CatalogChange, MAX_SOURCE_BYTES, Sha};
+use crema_core::job::WriteSet;
 use crema_core::operation::script::{ChangeCatalog, RunScript};
 use crema_core::resp::encode::Proto;
-use crema_core::script_job::WriteSet;
 use crema_core::{OpError, Reply};
 use std::rc::Rc;
 use std::sync::Arc;
@@ -60,7 +60,7 @@ pub(super) fn checked_source(source: &[u8]) -> Result<&[u8], Vec<u8>> {
 pub(super) enum Failure {
     /// The text of an error reply.
     Reply(Vec<u8>),
-    /// See [`crema_core::script_job::Engine::run`].
+    /// See [`crema_core::job::Engine::run`].
     Unfinished(OpError),
 }
 

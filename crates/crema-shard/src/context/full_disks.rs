@@ -5,8 +5,8 @@ use super::Context;
 use crate::disk_room::DiskRoom;
 use crate::members::Members;
 use crate::slot_map::SlotMap;
+use crema_core::job::JobRequest;
 use crema_core::operation::cross_shard::CrossShard;
-use crema_core::script_job::JobRequest;
 use crema_core::{Op, OpsRef, Run, ShardId};
 
 impl Context {

@@ -14,7 +14,7 @@ use crate::slot_map::SlotMap;
 use crate::txn::{Coordinators, Led, Participant, Shards, TxnCounts, outcomes};
 use crema_core::error::Unavailable;
 use crema_core::extras::splits::Merge;
-use crema_core::script_job::Question;
+use crema_core::job::Question;
 use crema_core::{LogClock, MonoTime, Now, OpError, ShardId, TxnId};
 use std::collections::BTreeSet;
 use std::sync::Arc;

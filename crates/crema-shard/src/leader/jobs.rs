@@ -13,12 +13,12 @@ use crate::effect::Effects;
 use crate::group::Group;
 use crate::input::JobId;
 use crate::message::{Answer, Ticket};
+use crema_core::job::{Job, JobRequest, JobResult, Predecessor, Reserve};
 use crema_core::limits::{MAX_JOB_REQUESTS, MAX_TXN_REQUESTS};
 use crema_core::log::codec::{EntryBody, Ops};
 use crema_core::mutant::{Mutant, planted};
 use crema_core::operation::blocking::Block;
 use crema_core::operation::cross_shard::CrossShard;
-use crema_core::script_job::{Job, JobRequest, JobResult, Predecessor, Reserve};
 use crema_core::version::RANK_VERSION;
 use crema_core::{Now, Op, OpError, Outcome, Reply, Run, SessionTag, SlotRange, decode_entry};
 

@@ -7,9 +7,9 @@ use super::share::{MemoryShare, NEAR_PARTS};
 use crate::cluster::budget::Budget;
 use crate::group::Group;
 use crate::message::Usage;
+use crema_core::job::Reserve;
 use crema_core::limits::MAX_VICTIMS;
 use crema_core::mutant::{Mutant, planted};
-use crema_core::script_job::Reserve;
 use crema_core::{
     LimitPolicy, LogTime, MemoryLimits, Now, Op, OpsRef, SessionTag, StateMachine, encode_evict, encode_remove,
     encode_set_headroom, encode_set_limits,

@@ -7,8 +7,8 @@ use crate::effect::Effects;
 use crate::group::Group;
 use crate::input::JobId;
 use crate::timing::Timing;
+use crema_core::job::{Job, JobRequest, JobResult, Stop, StopSignal, WriteSetSlot};
 use crema_core::mutant::{Mutant, planted};
-use crema_core::script_job::{Job, JobRequest, JobResult, Stop, StopSignal, WriteSetSlot};
 use crema_core::{LogIndex, OpError};
 use std::time::Duration;
 

@@ -5,8 +5,8 @@ use bytes::Bytes;
 use crema_core::extras::changes::Position;
 use crema_core::extras::offers::{LogPlace, ValueOffer};
 use crema_core::extras::script_clock::ScriptClock;
+use crema_core::job::LockedShard;
 use crema_core::log::commit::checked_effects;
-use crema_core::script_job::LockedShard;
 use crema_core::{CodecError, LogIndex, OpsRef, ReplicaId, ShardId, Term, TxnId};
 use serde::{Deserialize, Serialize};
 
@@ -80,7 +80,7 @@ pub enum TxnReport {
     Executed {
         /// Of the step.
         number: u32,
-        /// See [`crema_core::script_job::Executed::encode`].
+        /// See [`crema_core::job::Executed::encode`].
         result: Bytes,
     },
     /// `Prepare` or `Decide` is applied, and the caches of clients are invalidated.

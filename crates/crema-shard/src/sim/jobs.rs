@@ -6,7 +6,7 @@
 use super::{Event, MS, US, World};
 use crate::{Input as HostInput, JobId, TaskId};
 use crema_core::NodeId;
-use crema_core::script_job::{Answer, Job, Question, Shards, Stop, StopSignal};
+use crema_core::job::{Answer, Job, Question, Shards, Stop, StopSignal};
 use crema_core::task::Runner;
 use std::cell::RefCell;
 use std::rc::Rc;

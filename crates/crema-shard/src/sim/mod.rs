@@ -13,7 +13,7 @@ use crate::{
     Host, Input as HostInput, JobId, LeaderHint, RecoverResult, TaskId, Token, VoterResult,
 };
 use bytes::Bytes;
-use crema_core::script_job::{Job, JobResult, Shards, WithoutScripts};
+use crema_core::job::{Job, JobResult, Shards, WithoutScripts};
 use crema_core::{ClusterUuid, Incarnation, MonoTime, NodeId, Now, Process, ShardId, SlotRange, Term};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap, VecDeque};

@@ -5,7 +5,7 @@ use super::coordinator::Coordinator;
 use super::counts::TxnCounts;
 use crate::input::JobId;
 use crate::message::TxnReport;
-use crema_core::script_job::Question;
+use crema_core::job::Question;
 use crema_core::{MonoTime, Now, ShardId, TxnId};
 use std::collections::BTreeMap;
 

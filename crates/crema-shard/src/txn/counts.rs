@@ -1,6 +1,6 @@
 //! What operators see of the cross-shard transactions of a node's coordinators.
 
-use crema_core::script_job::{CrossShardScript, TxnResult};
+use crema_core::job::{CrossShardScript, TxnResult};
 
 /// Beyond so many scripts, a new one replaces the one with the fewest calls.
 const MAX_SCRIPTS: usize = 32;

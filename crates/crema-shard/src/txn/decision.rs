@@ -6,8 +6,8 @@ use crate::group::Group;
 use crate::input::JobId;
 use crate::leader::{Batch, Leader};
 use crate::message::{Answer, TxnReport};
+use crema_core::job::{JobResult, TxnSetup};
 use crema_core::mutant::{Mutant, planted};
-use crema_core::script_job::{JobResult, TxnSetup};
 use crema_core::{Now, OpError, ShardId, TxnId};
 
 /// Whether it is still the leader that has named the transaction.

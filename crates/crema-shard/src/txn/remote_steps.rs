@@ -6,7 +6,7 @@ use crate::input::JobId;
 use crate::message::{Ticket, TxnReport};
 use bytes::Bytes;
 use crema_core::StateMachine;
-use crema_core::script_job::{Base, LockedShard, ShardWriteSet};
+use crema_core::job::{Base, LockedShard, ShardWriteSet};
 use crema_core::task::Task;
 
 /// The state of a locked shard, if this replica has exactly that. Another node can lead it.

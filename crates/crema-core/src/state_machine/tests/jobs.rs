@@ -6,13 +6,13 @@ use crate::command::{Caller, List, OwnedArgs, Parsed, parse};
 use crate::extras::part::Part;
 use crate::extras::script_catalog::{CatalogChange, MAX_SOURCE_BYTES};
 use crate::extras::uploads::UploadId;
-use crate::operation::cross_shard::CrossShard;
-use crate::operation::large::{UploadChunk, Uploaded};
-use crate::operation::script::{ChangeCatalog, HasScript, RunScript};
-use crate::script_job::{
+use crate::job::{
     Answer, Engine, Job, JobRequest, JobResult, LockedShard, OnlyOwnShard, Opened, Question, Reserve, ShardWriteSet,
     Shards, Stop, TxnSetup, WriteSet,
 };
+use crate::operation::cross_shard::CrossShard;
+use crate::operation::large::{UploadChunk, Uploaded};
+use crate::operation::script::{ChangeCatalog, HasScript, RunScript};
 use bytes::BytesMut;
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
