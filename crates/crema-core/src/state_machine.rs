@@ -31,7 +31,7 @@ use crate::reply::{Outcome, Reply};
 use crate::slot::SlotRange;
 use crate::store::{Table, TableWriter, Writer};
 use crate::time::LogTime;
-use crate::version::LogVersion;
+use crate::version::{HEADROOM_VERSION, KEPT_REPLY_VERSION, LogVersion};
 use bytes::Bytes;
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -252,12 +252,12 @@ impl StateMachine {
                 self.note_memory();
             }
             EntryBody::UseVersion(version) => {
-                if version.at_least(8) && !self.version().at_least(8) {
+                if version.at_least(KEPT_REPLY_VERSION) && !self.version().at_least(KEPT_REPLY_VERSION) {
                     self.extras.sessions.use_all();
                 }
                 self.extras.version = self.extras.version.max(version);
             }
-            EntryBody::SetHeadroom(bytes) if self.version().at_least(8) => {
+            EntryBody::SetHeadroom(bytes) if self.version().at_least(HEADROOM_VERSION) => {
                 self.extras.headroom = bytes;
                 self.note_memory();
             }

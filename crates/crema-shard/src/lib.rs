@@ -15,6 +15,7 @@
 //!   group/      one member of a Raft group: log, snapshots, members, leases
 //!   pubsub/     messages between clients, notifications, and the caches of clients
 //!   links/      peers, paths, heartbeats and flow control
+//!   compat/     protocols that only clusters with an earlier version use
 //!   cluster/    the cluster's table, and pure functions of it
 //!   *.rs        what several of them share: inputs, effects, messages, the routing view
 //! ```
@@ -29,6 +30,7 @@ mod backup;
 pub mod client;
 pub mod client_memory;
 pub mod cluster;
+pub mod compat;
 mod config;
 mod context;
 mod control;

@@ -3,6 +3,9 @@
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
+/// The global lock ends after this time without a renewal, and a shard lock no sooner.
+pub(crate) const LOCK_TIMEOUT: Duration = Duration::from_millis(600);
+
 /// Periods and time limits. Ticks are Raft ticks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Timing {

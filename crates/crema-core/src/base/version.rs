@@ -31,6 +31,28 @@ use serde::Serialize;
 /// The newest cluster version that this program knows. Clients can use only what an operator has finalised. Raise it once
 /// after each release: all changes until the next release share it.
 pub const CLUSTER_VERSION: u32 = 17;
+/// The first one in which INCRBYFLOAT has the precision of Redis.
+pub const EXACT_FLOAT_VERSION: u32 = 4;
+/// The first one in which nodes send each other their reports.
+pub const REPORTS_VERSION: u32 = 5;
+/// The first one in which keys can have other types than strings.
+pub const COLLECTION_VERSION: u32 = 6;
+/// The first one in which a log names its version.
+pub const NAMED_VERSION: u32 = 7;
+/// The first one in which a limit refuses a whole request.
+pub const WHOLE_REQUEST_VERSION: u32 = 8;
+/// The first one in which a session keeps every reply.
+pub const KEPT_REPLY_VERSION: u32 = 8;
+/// The first one in which writes wait for memory, and moves need none.
+pub const HEADROOM_VERSION: u32 = 8;
+/// The first one in which an eviction spares keys that have changed.
+pub const VICTIM_DIGEST_VERSION: u32 = 8;
+/// The first one in which large strings are stored in pages.
+pub const STRING_PAGE_VERSION: u32 = 8;
+/// The first one in which a long read of a stream returns its first entries.
+pub const PARTIAL_STREAM_READ_VERSION: u32 = 8;
+/// The first one in which nodes know health reports and relayed frames.
+pub const HEALTH_VERSION: u32 = 9;
 /// The first cluster version with requests over several shards.
 pub const CROSS_SHARD_VERSION: u32 = 11;
 /// The first cluster version with users and settings in the table.
@@ -183,7 +205,7 @@ impl LogVersion {
 
     /// Its part of a shard's digest. Programs of version 6 must get the same digest without it.
     pub(crate) fn digest(self) -> u64 {
-        if self.at_least(7) { xxhash_rust::xxh3::xxh3_64(&self.0.to_le_bytes()) } else { 0 }
+        if self.at_least(NAMED_VERSION) { xxhash_rust::xxh3::xxh3_64(&self.0.to_le_bytes()) } else { 0 }
     }
 }
 

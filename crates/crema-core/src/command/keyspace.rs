@@ -9,7 +9,7 @@ use crate::operation::keyspace::{DbSize, Flush, parse_cursor};
 use crate::slot::{SLOT_COUNT, Slot};
 use crate::syntax::*;
 use crate::value::ValueType;
-use crate::version::REDIS_8_VERSION;
+use crate::version::{COLLECTION_VERSION, REDIS_8_VERSION};
 use bytes::Bytes;
 
 /// Default of COUNT, as in Redis.
@@ -100,7 +100,7 @@ fn scan<'a>(call: &Command<'a>) -> Parsing<'a> {
         i += 2;
     }
     // Such a cluster has only strings. A scan for another type starts behind the last key.
-    if kind.take_if(|_| call.caller.version < 6).is_some_and(|kind| kind != ValueType::STRING) {
+    if kind.take_if(|_| call.caller.version < COLLECTION_VERSION).is_some_and(|kind| kind != ValueType::STRING) {
         cursor = u64::MAX;
     }
     let is_short = call.caller.version >= REDIS_8_VERSION;

@@ -11,7 +11,7 @@ use crate::operation::number::{AddFloat, IncrEx, Sum};
 use crate::operation::string::*;
 use crate::syntax::{access::*, *};
 use crate::time::WallTime;
-use crate::version::REDIS_8_VERSION;
+use crate::version::{EXACT_FLOAT_VERSION, REDIS_8_VERSION};
 use std::cmp::Ordering;
 
 #[rustfmt::skip]
@@ -66,7 +66,8 @@ fn incrbyfloat<'a>(call: &Command<'a>) -> Parsing<'a> {
     if !Number::parse(by).ok_or("value is not a valid float")?.is_finite() {
         return Err("increment would produce NaN or Infinity".into());
     }
-    let older = (call.caller.version < 4).then(|| str::from_utf8(by).ok()?.parse::<f64>().ok()).flatten();
+    let older =
+        (call.caller.version < EXACT_FLOAT_VERSION).then(|| str::from_utf8(by).ok()?.parse::<f64>().ok()).flatten();
     match older.filter(|by| by.is_finite()) {
         Some(by) => one(IncrByFloat { key: call.key(1)?, by: by.into() }),
         None => one(AddFloat { key: call.key(1)?, by }),

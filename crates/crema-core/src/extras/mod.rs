@@ -23,7 +23,7 @@ use crate::error::CodecError;
 use crate::limits::{MAX_REPLY_BYTES, MemoryLimits, PLAIN_REPLY_BYTES};
 use crate::store::Reader;
 use crate::time::LogTime;
-use crate::version::{LogVersion, PAUSE_VERSION};
+use crate::version::{HEADROOM_VERSION, LogVersion, NAMED_VERSION, PAUSE_VERSION};
 use crate::wire::{put, take};
 use notices::Notice;
 use part::{ItemKind, Part, Saved};
@@ -95,8 +95,8 @@ macro_rules! extras {
                 let own: u8 = match self.version {
                     version if version.at_least(PAUSE_VERSION) || self.paused_until.0 != 0 => 10,
                     version if version.allows_large() => 9,
-                    version if version.at_least(8) || self.headroom != 0 => 7,
-                    version if version.at_least(7) => 6,
+                    version if version.at_least(HEADROOM_VERSION) || self.headroom != 0 => 7,
+                    version if version.at_least(NAMED_VERSION) => 6,
                     _ => 1 + u8::from(self.last_token != 0),
                 };
                 own $(.max(self.$part.snapshot_version()))*

@@ -22,7 +22,7 @@ use crate::mutant::{Mutant, planted};
 use crate::reply::{Outcome, Reply, decode_outcome, encode_outcome};
 use crate::slot::Slot;
 use crate::time::{LogTime, shifted};
-use crate::version::{CHAIN_VERSION, LogVersion};
+use crate::version::{CHAIN_VERSION, KEPT_REPLY_VERSION, LogVersion};
 use crate::wire::{detach, digest_of, put, set_last_length, take};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -159,9 +159,9 @@ impl Sessions {
     /// An entry of this version raises log time from `before` to `now`.
     #[inline]
     pub(crate) fn begin(&mut self, version: LogVersion, before: LogTime, now: LogTime) {
-        (self.now, self.keeps_all) = (now, version.at_least(8) && !planted(Mutant::DroppedReply));
+        (self.now, self.keeps_all) = (now, version.at_least(KEPT_REPLY_VERSION) && !planted(Mutant::DroppedReply));
         self.has_chains = version.at_least(CHAIN_VERSION);
-        if version.at_least(8) && before.0 / SWEEP_MS != now.0 / SWEEP_MS {
+        if version.at_least(KEPT_REPLY_VERSION) && before.0 / SWEEP_MS != now.0 / SWEEP_MS {
             for s in self.by_id.values_mut().filter(|s| now.0.saturating_sub(s.used_at.0) > SESSION_REPLY_MS) {
                 (s.kept, s.bytes) = (VecDeque::new(), 0);
             }

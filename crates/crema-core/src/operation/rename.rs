@@ -7,6 +7,7 @@ use super::*;
 use crate::store::Table;
 use crate::store::entry_bytes;
 use crate::value::Edit;
+use crate::version::HEADROOM_VERSION;
 use serde::{Deserialize, Serialize};
 
 /// COPY shares a tree, but the next writes of its request can copy the nodes. So it counts them as work, up to this size.
@@ -46,7 +47,7 @@ impl<'a> Rename<'a> {
             (Some(_), _) if same => true,
             (Some(old), _) => {
                 // First, because before cluster version 8 it can fail for lack of memory. A tree moves without a copy.
-                if old.entry().value.tree.is_some() || state.extras.version.at_least(8) {
+                if old.entry().value.tree.is_some() || state.extras.version.at_least(HEADROOM_VERSION) {
                     state.edit(self.to, |_| ((), old.edit()));
                 } else {
                     state.put_copy(self.to, &old)?;

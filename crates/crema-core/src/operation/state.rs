@@ -15,7 +15,7 @@ use crate::reply::Reply;
 use crate::store::{Access, Reader, Writer, entry_bytes, record_bytes};
 use crate::time::{EntryClock, LogTime, has_expired};
 use crate::value::{Edit, Entry, Value, ValueType};
-use crate::version::LogVersion;
+use crate::version::{LogVersion, STRING_PAGE_VERSION};
 
 /// A new byte of a string takes as long as copying so many: it is allocated, set and hashed.
 const NEW_BYTE_WEIGHT: usize = 4;
@@ -106,7 +106,7 @@ impl<'s> State<'s> {
 
     /// Whether large strings are stored in pages.
     fn has_pages(&self) -> bool {
-        self.extras.version.at_least(8)
+        self.extras.version.at_least(STRING_PAGE_VERSION)
     }
 
     pub(crate) fn view(&self) -> View<'_> {

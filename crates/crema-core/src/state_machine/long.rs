@@ -370,7 +370,7 @@ fn execute(base: Base, ops: &[u8], headroom: u64, freed: u64) -> Option<Box<Exec
     let beyond = spare.map_or(headroom, |spare| (most - used).saturating_add(spare));
     let trial = limits.raised_to(used.saturating_add(freed).saturating_add(beyond));
     // A write at an offset knows that before it allocates anything.
-    let knows_need = matches!(ops, Ops::One(op) if op.reach().is_some()) && extras.version.at_least(16);
+    let knows_need = matches!(ops, Ops::One(op) if op.reach().is_some()) && extras.version.at_least(SCRATCH_VERSION);
     let trial = if knows_need && used <= limits.most() { limits } else { trial };
     let result =
         State::new(Writer::Overlay(&mut overlay), &mut extras, time, trial, position).each(ops, &mut budget, true);

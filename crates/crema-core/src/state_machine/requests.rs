@@ -24,6 +24,7 @@ use crate::operation::state::{Budget, State};
 use crate::operation::work::Work;
 use crate::reply::{Outcome, Reply};
 use crate::slot::Slot;
+use crate::version::WHOLE_REQUEST_VERSION;
 
 /// Work counts as so many bytes of replies. So an entry starts no request after about 20 ms of it.
 const REPLY_BYTES_PER_WORK: usize = 40;
@@ -160,7 +161,7 @@ impl StateMachine {
             Ops::One(op) => op.writes_in_steps(),
             Ops::Several(ops) => ops.is_write(),
         };
-        let is_whole = self.version().at_least(8) && !planted(Mutant::HalfATransaction);
+        let is_whole = self.version().at_least(WHOLE_REQUEST_VERSION) && !planted(Mutant::HalfATransaction);
         let reply = self.together(serves || in_steps, |m| {
             let reply = match ops {
                 // It stores its keys one by one.
@@ -176,7 +177,7 @@ impl StateMachine {
             }
             reply
         });
-        let work = if self.version().at_least(8) { budget.all_work() } else { budget.work.used() };
+        let work = if self.version().at_least(WHOLE_REQUEST_VERSION) { budget.all_work() } else { budget.work.used() };
         current.result.work += work;
         current.room = current.room.saturating_sub(budget.used() + work * REPLY_BYTES_PER_WORK);
         if matches!(reply, Reply::Error(OpError::OutOfMemory)) && budget.peak > self.most_used() {

@@ -372,12 +372,8 @@ impl Host {
         let rival_bytes = crate::client::upload_reports::rival_bytes(cx, now.mono);
         cx.replicas.note_rival_bytes(rival_bytes, now.mono);
         let groups = cx.replicas.divide_memory(state, now, &mut cx.out);
-        match state.cluster_version {
-            _ if groups.is_empty() => {}
-            8.. => cx.control_to_all(&Control::Usage { groups }),
-            _ => cx.control_to_all(&Control::Held {
-                groups: groups.into_iter().map(|(shard, usage)| (shard, usage.into())).collect(),
-            }),
+        if !groups.is_empty() {
+            cx.control_to_all(&crate::compat::usage::report(state.cluster_version, groups));
         }
     }
 

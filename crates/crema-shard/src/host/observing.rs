@@ -7,11 +7,9 @@ use crate::histogram::Histogram;
 use crate::message::{Control, MAX_NODE_REPORT_BYTES};
 use crate::txn::TxnCounts;
 use bytes::Bytes;
+use crema_core::version::REPORTS_VERSION;
 use crema_core::{NodeId, Now};
 use std::collections::BTreeMap;
-
-/// The first cluster version whose nodes know [`Control::NodeReport`].
-const REPORTS_VERSION: u32 = 5;
 
 #[derive(Debug, Default)]
 pub(super) struct Observing {

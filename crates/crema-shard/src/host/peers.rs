@@ -13,11 +13,9 @@ use crate::message::{
     decode_chunk_ack, decode_control, decode_envelopes, decode_relayed, decode_requests,
 };
 use bytes::Bytes;
+use crema_core::version::HEALTH_VERSION;
 use crema_core::{CodecError, Incarnation, NodeId, Now, Process, ShardId, Term};
 use std::time::Duration;
-
-/// The first cluster version whose nodes know health reports and relayed frames.
-const HEALTH_VERSION: u32 = 9;
 
 impl Host {
     // ---- nodes come and go ---------------------------------------------------------------------------------------

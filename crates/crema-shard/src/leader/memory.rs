@@ -10,6 +10,7 @@ use crate::message::Usage;
 use crema_core::job::Reserve;
 use crema_core::limits::MAX_VICTIMS;
 use crema_core::mutant::{Mutant, planted};
+use crema_core::version::{HEADROOM_VERSION, VICTIM_DIGEST_VERSION};
 use crema_core::{
     LimitPolicy, LogTime, MemoryLimits, Now, Op, OpsRef, SessionTag, StateMachine, encode_evict, encode_remove,
     encode_set_headroom, encode_set_limits,
@@ -203,7 +204,11 @@ impl Memory {
         self.announcing.take_if(|index| *index <= applied);
         let is_in_vain = |(_, bytes): &(SessionTag, u64)| (wanted + 1..=held).contains(bytes);
         let differs = wanted > held + held / NEAR_PARTS || self.delayed.iter().any(is_in_vain);
-        if differs && group.raft().version().at_least(8) && self.announcing.is_none() && !queue.is_empty() {
+        if differs
+            && group.raft().version().at_least(HEADROOM_VERSION)
+            && self.announcing.is_none()
+            && !queue.is_empty()
+        {
             queue.push_command_first(encode_set_headroom(group.stamp(now), wanted));
             self.announcing = Some(group.last_index().0 + 1);
             self.delayed.retain(|delayed| !is_in_vain(delayed));
@@ -320,7 +325,7 @@ impl Memory {
         if used + part / 2 <= max {
             return;
         }
-        let has_digests = group.raft().version().at_least(8);
+        let has_digests = group.raft().version().at_least(VICTIM_DIGEST_VERSION);
         let min_age = if self.waited < PATIENCE_TICKS { self.budget().min_age_ms } else { 0 };
         let Some(machine) = group.data_mut() else { return };
         let wanted = used + part - max;

@@ -1,7 +1,7 @@
 //! Requests to nodes instead of shards: messages between clients, tracked keys, connections, SCRIPT KILL, users and settings.
 
 use super::{Call, EventClasses, Ticket, as_bytes};
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::Bytes;
 use crema_core::command::{Kind, List};
 use crema_core::extras::script_catalog::MAX_SOURCE_BYTES;
 use crema_core::glob::MAX_PATTERN_BYTES;
@@ -322,26 +322,3 @@ impl<'a> NodeRequest<'a> {
 
 /// Most messages that the scripts of one command publish.
 pub const MAX_SCRIPT_MESSAGES: usize = 16 * 1024;
-/// Begins a message before the reply of a script. No reply of RESP begins with it.
-const MESSAGE_MARK: u8 = 0;
-
-/// Before cluster version 16: appends a request that a script has published. The script's reply follows all its messages. The client's node sends
-/// them when the reply arrives, so subscribers only hear of committed scripts.
-pub fn put_script_message(out: &mut BytesMut, request: &[u8]) {
-    out.put_u8(MESSAGE_MARK);
-    out.put_u32_le(request.len() as u32);
-    out.put_slice(request);
-}
-
-pub(crate) fn has_script_message(reply: &[u8]) -> bool {
-    reply.first() == Some(&MESSAGE_MARK)
-}
-
-/// Removes the first message of [`put_script_message`] from a reply.
-pub(crate) fn take_script_message(reply: &mut Bytes) -> Option<Bytes> {
-    let (len, rest) = reply.strip_prefix(&[MESSAGE_MARK])?.split_first_chunk()?;
-    let (request, rest) = rest.split_at_checked(u32::from_le_bytes(*len) as usize)?;
-    let request = reply.slice_ref(request);
-    *reply = reply.slice_ref(rest);
-    Some(request)
-}

@@ -14,13 +14,13 @@
 use super::Shards;
 use super::counts::TxnCounts;
 use super::decision::leads_transaction;
-use super::global_lock::LOCK_TIMEOUT;
 use super::group_commit::GroupCommit;
 use super::offers::{self, OfferSteps};
 use super::remote_steps::{base_at, will_reach};
 use crate::input::JobId;
 use crate::leader::{Batch, Progress};
 use crate::message::{TxnReport, TxnStep};
+use crate::timing::LOCK_TIMEOUT;
 use crema_core::error::Unavailable;
 use crema_core::extras::script_clock::ScriptClock;
 use crema_core::job::{Answer, Executed, JobResult, LockTimes, LockedShard, Opened, Question, TxnSetup};

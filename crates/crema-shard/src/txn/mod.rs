@@ -9,17 +9,16 @@ mod coordinator;
 mod coordinators;
 mod counts;
 mod decision;
-mod global_lock;
 mod group_commit;
 pub(crate) mod offers;
 pub(crate) mod outcomes;
 mod participant;
 mod remote_steps;
 
+pub(crate) use crate::timing::LOCK_TIMEOUT;
 pub(crate) use coordinators::Coordinators;
 pub use counts::TxnCounts;
 pub(crate) use decision::leads_transaction;
-pub(crate) use global_lock::LOCK_TIMEOUT;
 pub(crate) use participant::{Granted, Participant};
 
 use crate::cluster::table::MetaState;

@@ -8,14 +8,15 @@
 //! Safety does not depend on locks. A leader proposes `Prepare` only directly after the entry whose state the job has
 //! read, or after the job's own offers. Raft commits an entry only after those before it.
 
-use super::global_lock::{GlobalLock, LOCK_TIMEOUT, Owner};
 use super::offers::{self, Releases};
 use super::remote_steps::RemoteSteps;
+use crate::compat::global_lock::{GlobalLock, Owner};
 use crate::effect::Effects;
 use crate::group::Group;
 use crate::input::JobId;
 use crate::leader::{Leader, NextJob};
 use crate::message::{Answer, Ticket, TxnReport, TxnStep};
+use crate::timing::LOCK_TIMEOUT;
 use bytes::Bytes;
 use crema_core::extras::changes::Position;
 use crema_core::extras::offers::{OfferEntry, ValueOffer};

@@ -2,7 +2,7 @@
 
 use super::order::Order;
 use super::*;
-use crate::message::put_script_message;
+use crate::compat::script_messages::put_script_message;
 use crate::{
     ClientMemory, ClientResult, Completion, ConnId, Destination, Refusal, RoutingView, ShardRoute, SlotMap, Token,
 };

@@ -2,8 +2,9 @@
 
 use super::validated_read::{Next, ValidatedRead};
 use crate::client_memory::Grant;
+use crate::compat::script_messages::take_script_message;
 use crate::effect::ClientResult;
-use crate::message::{MAX_SCRIPT_MESSAGES, take_script_message};
+use crate::message::MAX_SCRIPT_MESSAGES;
 use bytes::Bytes;
 use crema_core::command::search::Walk;
 use crema_core::mutant::{Mutant, planted};

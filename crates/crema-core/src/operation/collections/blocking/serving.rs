@@ -8,6 +8,7 @@ use crate::operation::Op;
 use crate::resp::encode::{self, Proto};
 use crate::syntax::OwnedArgs;
 use crate::value::Edit;
+use crate::version::HEADROOM_VERSION;
 use bytes::BytesMut;
 use std::collections::BTreeSet;
 
@@ -50,7 +51,7 @@ fn with_limited_count(command: Command<'_>, state: &State<'_>) -> Option<OwnedAr
 
 /// Executes a new command. Returns its waiter, which waits or is served.
 pub(super) fn begin(command: Command<'_>, state: &mut State<'_>, budget: &mut Budget) -> Result<Waiter, NeedsWorker> {
-    if state.extras.version.at_least(8) {
+    if state.extras.version.at_least(HEADROOM_VERSION) {
         // It only moves elements, and workers must be able to empty a full shard.
         state.limits = MemoryLimits::default();
     }

@@ -3,6 +3,7 @@
 use super::group::LOOKUPS_PER_CHANGE;
 use super::*;
 use crate::limits::{PLAIN_REPLY_BYTES, PLAIN_WORK};
+use crate::version::PARTIAL_STREAM_READ_VERSION;
 
 /// To find an entry, and to record its delivery.
 const ENTRY_WORK: usize = 2 * entries::SEARCH_WORK + (1 + LOOKUPS_PER_CHANGE) * Work::LOOKUP;
@@ -21,7 +22,7 @@ impl Room {
     /// Leaves a part for other commands of a transaction. Before cluster version 8, a long reply is an error.
     pub(super) fn of(call: &Call<'_>, db: &Reading<'_>) -> Room {
         let (bytes, work) = (call.out.room().min(PLAIN_REPLY_BYTES), call.work.left().min(PLAIN_WORK));
-        match db.version.at_least(8) && !db.is_short && !call.is_short {
+        match db.version.at_least(PARTIAL_STREAM_READ_VERSION) && !db.is_short && !call.is_short {
             true => Room { bytes: bytes / 16 * 15, work: work / 2, is_first: true },
             false => Room::UNLIMITED,
         }

@@ -1,16 +1,13 @@
 //! Before cluster version 16, the first shard lets one transaction at a time ask for shard locks, so that no two wait for each other.
 
 use crate::message::Ticket;
+use crate::timing::LOCK_TIMEOUT;
 use crema_core::{MonoTime, NodeId, TxnId};
 use std::collections::VecDeque;
-use std::time::Duration;
-
-/// The global lock ends after this time without a renewal, and a shard lock no sooner.
-pub(crate) const LOCK_TIMEOUT: Duration = Duration::from_millis(600);
 
 /// The transactions that want it, in the order of their arrival. The first one has it. Each coordinator has at most one.
 #[derive(Debug, Default)]
-pub(super) struct GlobalLock(VecDeque<Place>);
+pub(crate) struct GlobalLock(VecDeque<Place>);
 
 #[derive(Clone, Copy, Debug)]
 struct Place {
@@ -20,15 +17,15 @@ struct Place {
 }
 
 /// A transaction that has the lock, and must learn this.
-pub(super) type Owner = Option<(TxnId, Ticket)>;
+pub(crate) type Owner = Option<(TxnId, Ticket)>;
 
 impl GlobalLock {
-    pub(super) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
     /// A later transaction of a coordinator takes over the place of its earlier one.
-    pub(super) fn ask(&mut self, job: TxnId, ticket: Ticket, now: MonoTime) -> Owner {
+    pub(crate) fn ask(&mut self, job: TxnId, ticket: Ticket, now: MonoTime) -> Owner {
         let place = Place { job, ticket, renewed: now };
         match self.0.iter_mut().find(|other| other.job.coordinator == job.coordinator) {
             Some(other) if other.job > job => {}
@@ -38,16 +35,16 @@ impl GlobalLock {
         self.first().filter(|(first, _)| *first == job)
     }
 
-    pub(super) fn end(&mut self, job: TxnId) -> Owner {
+    pub(crate) fn end(&mut self, job: TxnId) -> Owner {
         self.remove(|place| place.job == job)
     }
 
-    pub(super) fn end_silent(&mut self, now: MonoTime) -> Owner {
+    pub(crate) fn end_silent(&mut self, now: MonoTime) -> Owner {
         self.remove(|place| now.since(place.renewed) >= LOCK_TIMEOUT)
     }
 
     /// The next owner learns of it when it asks again.
-    pub(super) fn end_of_node(&mut self, node: NodeId) {
+    pub(crate) fn end_of_node(&mut self, node: NodeId) {
         self.remove(|place| place.ticket.origin == node);
     }
 
