@@ -4,12 +4,14 @@
 
 mod delays;
 mod disk_watch;
+mod for_control;
 mod full_disks;
 mod leaders;
 mod majority;
 
 pub(crate) use delays::{LongWork, Reported};
 pub use disk_watch::DISK_TIMEOUT;
+pub(crate) use for_control::ControlContext;
 
 use crate::cluster::table::{Lineage, MetaCommand, MetaState};
 use crate::config::HostConfig;
@@ -93,6 +95,10 @@ impl Context {
             view_stale: true,
             config,
         }
+    }
+
+    pub(crate) fn for_control(&mut self) -> ControlContext<'_> {
+        ControlContext::new(self)
     }
 
     // ---- the table ---------------------------------------------------------------------------------------------

@@ -1,7 +1,7 @@
 //! The balance of leaderships over the nodes.
 
 use crate::cluster::table::MetaState;
-use crate::context::Context;
+use crate::context::{Context, ControlContext};
 use crate::disk_room::DiskRoom;
 use crate::members::Member;
 use crate::replica::Replica;
@@ -26,11 +26,12 @@ impl Balance {
 
     /// Transfers leaderships to the nodes that should have them: a few at a time, or all from a node that
     /// drains, has a slow or full disk, or has an outdated table.
-    pub(super) fn tick(&mut self, cx: &mut Context, is_outdated: bool, now: Now) -> bool {
+    pub(super) fn tick(&mut self, cx: &mut ControlContext<'_>, is_outdated: bool, now: Now) -> bool {
         let Some(state) = cx.state.clone() else { return false };
         let due = now.mono >= self.next_balance;
+        let this = cx.config.node;
         // If our replica is about to leave, the move waits for another leader.
-        let unwanted = |s: &ShardId| state.leaving(*s).iter().any(|r| r.node == cx.config.node);
+        let unwanted = |s: &ShardId| state.leaving(*s).iter().any(|r| r.node == this);
         let urgent = cx.draining || cx.disks.is_slow() || own_room(cx).is_full() || is_outdated;
         // A merge waits until both shards have the same leader.
         let merges = |shard: ShardId| state.shape.merge.is_some_and(|pair| pair.contains(&shard));
@@ -41,7 +42,7 @@ impl Balance {
             // raft-rs forgets which followers have answered once in each election time. With the same rhythm, each transfer
             // could be refused.
             self.next_balance = now.mono.after(BALANCE + cx.config.timing.tick);
-            cx.router.forget_refuted();
+            cx.forget_refuted_hints();
         }
         let led: Vec<ShardId> = cx.replicas.iter().filter(|r| r.leadership().leads).map(Replica::shard).collect();
         let mut moves = 0;
@@ -67,7 +68,7 @@ impl Balance {
             }
             has_leaders |= !better.is_empty();
             if urgent || moves < LEADERS_AT_ONCE {
-                moves += usize::from(better.into_iter().any(|to| cx.replicas.transfer(shard, to, &mut cx.out)));
+                moves += usize::from(better.into_iter().any(|to| cx.transfer(shard, to)));
             }
         }
         has_leaders

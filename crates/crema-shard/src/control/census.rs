@@ -6,7 +6,7 @@
 
 use crate::cluster::recovery::{Census, Hope};
 use crate::cluster::table::MetaState;
-use crate::context::Context;
+use crate::context::{Context, ControlContext};
 use crate::message::{Control, GroupReport, Report};
 use crate::operator::name_group;
 use crate::view::Down;
@@ -37,7 +37,13 @@ pub(super) struct Censuses {
 
 impl Censuses {
     /// `recovery` is set while this node runs one, and says whether that awaits the answers to its own round.
-    pub(super) fn tick(&mut self, cx: &mut Context, accepted_generation: u32, recovery: Option<bool>, now: MonoTime) {
+    pub(super) fn tick(
+        &mut self,
+        cx: &mut ControlContext<'_>,
+        accepted_generation: u32,
+        recovery: Option<bool>,
+        now: MonoTime,
+    ) {
         if now < self.next_check {
             return;
         }
@@ -92,7 +98,7 @@ impl Censuses {
     }
 
     /// Returns the number of the round.
-    pub(super) fn begin(&mut self, cx: &mut Context, groups: Vec<ShardId>) -> u64 {
+    pub(super) fn begin(&mut self, cx: &mut ControlContext<'_>, groups: Vec<ShardId>) -> u64 {
         self.round += 1;
         let round = self.round;
         self.asked.clone_from(&groups);
@@ -187,7 +193,7 @@ impl Censuses {
 
 /// Answers the census of another node.
 pub(super) fn answer(
-    cx: &mut Context,
+    cx: &mut ControlContext<'_>,
     from: NodeId,
     round: u64,
     groups: &[ShardId],
@@ -256,7 +262,7 @@ mod tests {
     fn adopts(uuid: u128, round: u64) -> bool {
         let config = HostConfig { uuid: Some(ClusterUuid(5)), ..HostConfig::for_tests(1, Incarnation(1), 2, 1) };
         let (mut cx, mut censuses) = (Context::new(config, MonoTime(0)), Censuses::default());
-        assert_eq!(censuses.begin(&mut cx, vec![ShardId(0)]), 1);
+        assert_eq!(censuses.begin(&mut cx.for_control(), vec![ShardId(0)]), 1);
         let members = [(NodeId(2), Incarnation(2), cx.config.addrs.clone())];
         let table = MetaState::bootstrap(ClusterUuid(uuid), "t".into(), 0, WallTime(1), &members, 1, 1);
         let report = Report { state: Some(table.encode()), ..censuses.own_report(&cx, 0) };

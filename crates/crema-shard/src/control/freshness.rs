@@ -5,7 +5,7 @@
 //!   current --the meta group's leader has a later one--> asks for it --without success--> outdated
 //! ```
 
-use crate::context::Context;
+use crate::context::{Context, ControlContext};
 use crate::message::Control;
 use crema_core::{Epoch, MonoTime, ShardId};
 use std::time::Duration;
@@ -43,9 +43,10 @@ impl TableFreshness {
     }
 
     /// Call this after each poll.
-    pub(crate) fn check(&mut self, cx: &mut Context, now: MonoTime) {
+    pub(crate) fn check(&mut self, cx: &mut ControlContext<'_>, now: MonoTime) {
         if !self.has_been_current && Self::has_present_table(cx, now) {
-            (self.has_been_current, cx.view_stale) = (true, true);
+            self.has_been_current = true;
+            cx.renew_view();
         }
     }
 
@@ -68,7 +69,7 @@ impl TableFreshness {
     }
 
     /// Call this with each tick. Only the leader counts: the table of another node may not be durable.
-    pub(crate) fn tick(&mut self, cx: &mut Context, now: MonoTime) {
+    pub(crate) fn tick(&mut self, cx: &mut ControlContext<'_>, now: MonoTime) {
         let (own, leader) = (cx.epoch(), cx.router.claim(ShardId::META).leader.filter(|_| cx.state.is_some()));
         let ahead =
             leader.filter(|node| cx.links.is_live(*node) && cx.links.peer(*node).is_some_and(|peer| peer.epoch > own));
@@ -83,6 +84,8 @@ impl TableFreshness {
                 cx.control(leader, &Control::Ask);
             }
         }
-        cx.view_stale |= std::mem::replace(&mut self.is_outdated, is_outdated) != is_outdated;
+        if std::mem::replace(&mut self.is_outdated, is_outdated) != is_outdated {
+            cx.renew_view();
+        }
     }
 }

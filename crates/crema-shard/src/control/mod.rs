@@ -20,7 +20,7 @@ pub(crate) use shaping::{objection_to, waits_for_disk};
 
 use crate::cluster::bootstrap::{Bootstrap, BootstrapConfig, Decision};
 use crate::cluster::table::MetaState;
-use crate::context::Context;
+use crate::context::{Context, ControlContext};
 use crate::effect::Note;
 use crate::message::Control;
 use crate::operator::{RecoverRequest, VoterError};
@@ -96,7 +96,7 @@ impl ControlPlane {
     /// Takes a message of another node. A node without a table only takes part in bootstrap and recovery.
     pub(crate) fn take(
         &mut self,
-        cx: &mut Context,
+        cx: &mut ControlContext<'_>,
         now: Now,
         (from, incarnation): (NodeId, Incarnation),
         message: Control,
@@ -159,34 +159,34 @@ impl ControlPlane {
     }
 
     /// Repeats the requests of a node without a table.
-    pub(crate) fn ask_for_table(&mut self, cx: &mut Context, now: Now) -> Option<NewTable> {
+    pub(crate) fn ask_for_table(&mut self, cx: &mut ControlContext<'_>, now: Now) -> Option<NewTable> {
         self.bootstrap.set_only_listens(now.mono.since(self.started) < cx.config.timing.listen_first);
         let (sends, decision) = self.bootstrap.tick(now.wall);
         cx.control_all(sends);
-        cx.out.notes.extend(self.bootstrap.take_lasting_refusal().map(Note::Misfit));
-        cx.view_stale = true;
+        cx.notes().extend(self.bootstrap.take_lasting_refusal().map(Note::Misfit));
+        cx.renew_view();
         decided(cx, decision?, now)
     }
 
     /// Repeats requests to the meta group's leader until the table shows them.
-    pub(crate) fn repeat_requests(&mut self, cx: &mut Context) {
+    pub(crate) fn repeat_requests(&mut self, cx: &mut ControlContext<'_>) {
         registry::repeat_requests(cx);
     }
 
-    pub(crate) fn repeat_recovery(&mut self, cx: &mut Context) {
+    pub(crate) fn repeat_recovery(&mut self, cx: &mut ControlContext<'_>) {
         self.recovering.repeat(cx);
     }
 
-    pub(crate) fn recover(&mut self, cx: &mut Context, now: Now, request: RecoverRequest) {
+    pub(crate) fn recover(&mut self, cx: &mut ControlContext<'_>, now: Now, request: RecoverRequest) {
         self.recovering.begin(cx, &self.bootstrap, now, request);
     }
 
-    pub(crate) fn tick_recovery(&mut self, cx: &mut Context, now: Now) -> Option<RecoveryStep> {
+    pub(crate) fn tick_recovery(&mut self, cx: &mut ControlContext<'_>, now: Now) -> Option<RecoveryStep> {
         self.recovering.tick(cx, now)
     }
 
     /// Answers operators, and as the meta group's leader begins moves, splits and merges.
-    pub(crate) fn tick_placement(&mut self, cx: &mut Context, now: Now) {
+    pub(crate) fn tick_placement(&mut self, cx: &mut ControlContext<'_>, now: Now) {
         match self.placing.check(cx, now) {
             Some(true) => {
                 self.placing.lead_at(self.shaping.homes(cx, now));
@@ -202,7 +202,7 @@ impl ControlPlane {
     }
 
     /// Transfers leaderships, and ends a planned stop.
-    pub(crate) fn tick_balance(&mut self, cx: &mut Context, now: Now) {
+    pub(crate) fn tick_balance(&mut self, cx: &mut ControlContext<'_>, now: Now) {
         let has_leaders = self.balance.tick(cx, self.freshness.is_outdated(), now);
         if let Some(state) = cx.state.clone().filter(|_| cx.draining) {
             self.stops.end_drain(cx, &state, has_leaders);
@@ -224,15 +224,15 @@ impl ControlPlane {
 pub(crate) use registry::{finalize, push_placement};
 pub(crate) use shaping::{ask_for_change, report_changes};
 
-fn decided(cx: &mut Context, decision: Decision, now: Now) -> Option<NewTable> {
+fn decided(cx: &mut ControlContext<'_>, decision: Decision, now: Now) -> Option<NewTable> {
     let (state, is_bootstrapped) = match decision {
         Decision::Activate(state) => (Arc::new(*state), true),
         Decision::Join(state) => (Arc::new(*state), false),
     };
     if (is_bootstrapped || planted(Mutant::VoteAfterWipe))
-        && let Err(reason) = cx.replicas.bootstrap(&state, now, &mut cx.out)
+        && let Err(reason) = cx.bootstrap(&state, now)
     {
-        cx.out.notes.push(Note::Misfit(reason));
+        cx.notes().push(Note::Misfit(reason));
         return None;
     }
     Some(NewTable { state, is_fresh: is_bootstrapped, is_bootstrapped })

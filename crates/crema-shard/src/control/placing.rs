@@ -11,7 +11,7 @@
 
 use crate::cluster::plan::Plan;
 use crate::cluster::table::{MetaCommand, MetaState, NO_INCARNATION};
-use crate::context::Context;
+use crate::context::{Context, ControlContext};
 use crate::effect::Note;
 use crate::limits::MAX_NODES;
 use crate::message::Control;
@@ -76,10 +76,10 @@ fn is_untouched(state: &MetaState, plan: &Plan, shard: ShardId, nodes: &[NodeId]
 }
 
 impl Placing {
-    pub(crate) fn change_voters(&mut self, cx: &mut Context, now: Now, request: VoterRequest) {
+    pub(crate) fn change_voters(&mut self, cx: &mut ControlContext<'_>, now: Now, request: VoterRequest) {
         if self.open_requests.len() >= MAX_OPEN {
             let why = format!("{MAX_OPEN} changes of voters are open at this node: try again");
-            return cx.out.voters.push((request.id, Err(VoterError::NotNow(why))));
+            return cx.voter_results().push((request.id, Err(VoterError::NotNow(why))));
         }
         self.open_requests.push(OpenRequest { request, since: now.mono, asked: None, granted: false });
         self.next_check = now.mono;
@@ -95,7 +95,7 @@ impl Placing {
     }
 
     /// Call this with each tick. If a check was due, returns whether this node decides.
-    pub(super) fn check(&mut self, cx: &mut Context, now: Now) -> Option<bool> {
+    pub(super) fn check(&mut self, cx: &mut ControlContext<'_>, now: Now) -> Option<bool> {
         if now.mono < self.next_check {
             return None;
         }
@@ -114,7 +114,7 @@ impl Placing {
 
     // ---- approval ----------------------------------------------------------------------------------------------
 
-    fn answer_requests(&mut self, cx: &mut Context, now: Now) {
+    fn answer_requests(&mut self, cx: &mut ControlContext<'_>, now: Now) {
         let Some(state) = cx.state.clone() else {
             self.expire_requests(cx, now);
             return;
@@ -124,7 +124,7 @@ impl Placing {
         open_requests.retain_mut(|q| {
             let VoterRequest { id, ref nodes, approved } = q.request;
             if (decides || q.granted) && is_applied(&state, nodes, approved) {
-                cx.out.voters.push((id, Ok(())));
+                cx.voter_results().push((id, Ok(())));
                 return false;
             }
             if q.granted || q.asked.is_some_and(|at| now.mono.since(at) < ASK_AGAIN) {
@@ -142,7 +142,7 @@ impl Placing {
             }
             Self::admit(cx, &state, nodes, approved);
             if let Some(why) = Self::objection(cx, &state, nodes, approved) {
-                cx.out.voters.push((id, Err(why)));
+                cx.voter_results().push((id, Err(why)));
                 return false;
             }
             q.asked = Some(now.mono);
@@ -154,8 +154,8 @@ impl Placing {
         self.expire_requests(cx, now);
     }
 
-    fn expire_requests(&mut self, cx: &mut Context, now: Now) {
-        let out = &mut cx.out.voters;
+    fn expire_requests(&mut self, cx: &mut ControlContext<'_>, now: Now) {
+        let out = cx.voter_results();
         self.open_requests.retain(|q| {
             let waits = now.mono.since(q.since) < GIVE_UP;
             if !waits {
@@ -184,14 +184,21 @@ impl Placing {
         self.approving.as_ref().is_some_and(open)
     }
 
-    fn propose_approval(&mut self, cx: &mut Context, nodes: Vec<NodeId>, approved: bool, operator: bool, now: Now) {
+    fn propose_approval(
+        &mut self,
+        cx: &mut ControlContext<'_>,
+        nodes: Vec<NodeId>,
+        approved: bool,
+        operator: bool,
+        now: Now,
+    ) {
         self.approving = Some((nodes.clone(), approved, now.mono));
         cx.propose(&MetaCommand::Approve { nodes, approved, operator });
     }
 
     pub(super) fn take_approve(
         &mut self,
-        cx: &mut Context,
+        cx: &mut ControlContext<'_>,
         from: NodeId,
         round: u64,
         nodes: &[NodeId],
@@ -216,19 +223,19 @@ impl Placing {
     }
 
     /// A new node can register only after this one has connected to it.
-    fn admit(cx: &mut Context, state: &MetaState, nodes: &[NodeId], approved: bool) {
+    fn admit(cx: &mut ControlContext<'_>, state: &MetaState, nodes: &[NodeId], approved: bool) {
         let unknown = nodes.iter().filter(|n| approved && !state.nodes.contains_key(n));
-        cx.out.notes.extend(unknown.map(|node| Note::Admit { node: *node }));
+        cx.notes().extend(unknown.map(|node| Note::Admit { node: *node }));
     }
 
-    pub(super) fn take_approve_answer(&mut self, cx: &mut Context, round: u64, result: VoterResult) {
+    pub(super) fn take_approve_answer(&mut self, cx: &mut ControlContext<'_>, round: u64, result: VoterResult) {
         let of = |q: &OpenRequest| Self::round_of(cx, q.request.id) == round && q.asked.is_some();
         let Some(at) = self.open_requests.iter().position(of) else { return };
         if result.is_ok() {
             self.open_requests[at].granted = true;
         } else {
             let id = self.open_requests.remove(at).request.id;
-            cx.out.voters.push((id, result));
+            cx.voter_results().push((id, result));
         }
     }
 
@@ -292,7 +299,7 @@ impl Placing {
     // ---- departed nodes ----------------------------------------------------------------------------------------
 
     /// Removes departed nodes from a full table. Returns why the new node has to wait.
-    pub(super) fn make_room(&mut self, cx: &mut Context, state: &MetaState, now: Now) -> String {
+    pub(super) fn make_room(&mut self, cx: &mut ControlContext<'_>, state: &MetaState, now: Now) -> String {
         let full = format!("the cluster's table is full with {MAX_NODES} nodes");
         let since = self.decides_since.unwrap_or(now.mono);
         let last_heard = |node: &NodeId| cx.links.heard(*node).iter().map(|h| h.at).max();
@@ -329,7 +336,7 @@ impl Placing {
         self.plan.iter_mut().for_each(|plan| plan.lead_at(homes));
     }
 
-    pub(super) fn plan_moves(&mut self, cx: &mut Context, may_move: bool, now: Now) {
+    pub(super) fn plan_moves(&mut self, cx: &mut ControlContext<'_>, may_move: bool, now: Now) {
         let (Some(state), Some(plan)) = (&cx.state, &self.plan) else { return };
         let usable =
             |n: NodeId| state.nodes.get(&n).is_some_and(|r| !r.draining && cx.links.is_usable(n, r.incarnation));
@@ -350,7 +357,7 @@ impl Placing {
         }
     }
 
-    fn report_settled(&mut self, cx: &mut Context) {
+    fn report_settled(&mut self, cx: &mut ControlContext<'_>) {
         let Some(state) = cx.state.clone() else { return };
         let mut arrived: Vec<(ShardId, Epoch, Vec<ReplicaId>)> = Vec::new();
         for shard in state.groups() {
@@ -370,7 +377,13 @@ impl Placing {
         }
     }
 
-    pub(super) fn settle(&mut self, cx: &mut Context, shard: ShardId, epoch: Epoch, members: Vec<ReplicaId>) {
+    pub(super) fn settle(
+        &mut self,
+        cx: &mut ControlContext<'_>,
+        shard: ShardId,
+        epoch: Epoch,
+        members: Vec<ReplicaId>,
+    ) {
         let moving = cx.state.as_ref().and_then(|s| s.moving(shard));
         if moving.is_none_or(|m| m.epoch != epoch) || !cx.decides() {
             return;
@@ -382,7 +395,7 @@ impl Placing {
 
     // ---- without an operator -----------------------------------------------------------------------------------
 
-    pub(super) fn auto_voters(&mut self, cx: &mut Context, now: Now) {
+    pub(super) fn auto_voters(&mut self, cx: &mut ControlContext<'_>, now: Now) {
         let auto = cx.config.auto_voters;
         let Some(state) = cx.state.clone().filter(|_| auto.add || auto.remove) else { return };
         self.seen.retain(|node, _| state.nodes.contains_key(node));

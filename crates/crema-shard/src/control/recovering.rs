@@ -15,7 +15,7 @@ use super::census::{self, Censuses, known_generation};
 use crate::cluster::bootstrap::{Bootstrap, record_hash};
 use crate::cluster::recovery::Hope;
 use crate::cluster::table::{MetaCommand, MetaState, NO_INCARNATION, Recreation};
-use crate::context::Context;
+use crate::context::{Context, ControlContext};
 use crate::message::Control;
 use crate::operator::{LostGroup, RecoverRequest, Recovered, Recovery, name_group};
 use crema_core::{Epoch, Incarnation, MonoTime, NodeId, Now, ShardId};
@@ -74,16 +74,21 @@ enum Phase {
 }
 
 impl Recovering {
-    pub(super) fn begin(&mut self, cx: &mut Context, bootstrap: &Bootstrap, now: Now, request: RecoverRequest) {
+    pub(super) fn begin(
+        &mut self,
+        cx: &mut ControlContext<'_>,
+        bootstrap: &Bootstrap,
+        now: Now,
+        request: RecoverRequest,
+    ) {
         if self.task.is_some() {
             return cx
-                .out
-                .recoveries
+                .recovery_results()
                 .push((request.id, Err("this node already runs a recovery: wait for its result".to_owned())));
         }
         if cx.state.is_none() && cx.config.uuid.is_none() {
             let why = format!("there is nothing to recover: {}", bootstrap.waiting_for());
-            return cx.out.recoveries.push((request.id, Err(why)));
+            return cx.recovery_results().push((request.id, Err(why)));
         }
         // Gossip is not trusted here. The request also shows the peers that this node does not lead these groups.
         let groups = cx.state.iter().flat_map(|s| s.groups()).filter(|s| !cx.leads(*s)).collect();
@@ -92,7 +97,7 @@ impl Recovering {
         self.task = Some(Task { request, since, phase, result: Recovered::default() });
     }
 
-    pub(super) fn tick(&mut self, cx: &mut Context, now: Now) -> Option<RecoveryStep> {
+    pub(super) fn tick(&mut self, cx: &mut ControlContext<'_>, now: Now) -> Option<RecoveryStep> {
         let recovery = self.task.as_ref().map(|task| matches!(task.phase, Phase::Census(_)));
         self.censuses.tick(cx, self.accepted_generation(), recovery, now.mono);
         let task = self.task.take()?;
@@ -109,7 +114,7 @@ impl Recovering {
     /// Takes messages of census and recovery, and returns others.
     pub(super) fn take(
         &mut self,
-        cx: &mut Context,
+        cx: &mut ControlContext<'_>,
         now: Now,
         from: NodeId,
         incarnation: Incarnation,
@@ -162,7 +167,11 @@ impl Recovering {
         None
     }
 
-    fn recreate(cx: &mut Context, groups: Vec<Recreation>, stopped: Vec<(NodeId, Incarnation)>) -> Result<(), String> {
+    fn recreate(
+        cx: &mut ControlContext<'_>,
+        groups: Vec<Recreation>,
+        stopped: Vec<(NodeId, Incarnation)>,
+    ) -> Result<(), String> {
         if !cx.leads_meta() {
             // The actual leader gets the same request.
             return Ok(());
@@ -246,13 +255,13 @@ impl Recovering {
 
     // ---- the recovery of this node -----------------------------------------------------------------------------
 
-    fn end(&mut self, cx: &mut Context, result: Result<Recovered, String>) {
+    fn end(&mut self, cx: &mut ControlContext<'_>, result: Result<Recovered, String>) {
         if let Some(task) = self.task.take() {
-            cx.out.recoveries.push((task.request.id, result));
+            cx.recovery_results().push((task.request.id, result));
         }
     }
 
-    fn advance(&mut self, cx: &mut Context, task: Task, now: Now) -> Option<RecoveryStep> {
+    fn advance(&mut self, cx: &mut ControlContext<'_>, task: Task, now: Now) -> Option<RecoveryStep> {
         let mut step = None;
         let waited = now.mono.since(task.since);
         let id = task.request.id;
@@ -300,7 +309,7 @@ impl Recovering {
             Phase::Settling(groups) => {
                 let unfinished: Vec<ShardId> = groups.iter().filter(|s| cx.is_leaderless(**s)).copied().collect();
                 if unfinished.is_empty() || waited >= SETTLE {
-                    cx.out.recoveries.push((id, Ok(Recovered { done: true, unfinished, ..task.result })));
+                    cx.recovery_results().push((id, Ok(Recovered { done: true, unfinished, ..task.result })));
                     Ok(None)
                 } else {
                     Ok(Some(Task { phase: Phase::Settling(groups), ..task }))
@@ -309,13 +318,13 @@ impl Recovering {
         };
         match ended {
             Ok(task) => self.task = task,
-            Err(why) => cx.out.recoveries.push((id, Err(why))),
+            Err(why) => cx.recovery_results().push((id, Err(why))),
         }
         step
     }
 
     /// Repeats messages that may be lost.
-    pub(super) fn repeat(&mut self, cx: &mut Context) {
+    pub(super) fn repeat(&mut self, cx: &mut ControlContext<'_>) {
         let Some(task) = &self.task else { return };
         match &task.phase {
             Phase::Commanding { command, .. } => {
@@ -340,7 +349,7 @@ impl Recovering {
 
     fn plan(
         &mut self,
-        cx: &mut Context,
+        cx: &mut ControlContext<'_>,
         request: RecoverRequest,
         round: u64,
         now: Now,
@@ -418,7 +427,7 @@ impl Recovering {
             result.generation = Some(base.generation.max(generation).saturating_add(1));
         }
         if !request.accept_data_loss || recreate.is_empty() {
-            cx.out.recoveries.push((request.id, Ok(result)));
+            cx.recovery_results().push((request.id, Ok(result)));
             return Ok(None);
         }
         if !meta_lost {
@@ -450,7 +459,7 @@ impl Recovering {
     /// No node knows a table. Creates the cluster again with its old identity.
     fn plan_total_loss(
         &mut self,
-        cx: &mut Context,
+        cx: &mut ControlContext<'_>,
         request: RecoverRequest,
         nodes: &[(NodeId, Incarnation, crate::message::NodeAddrs, u64)],
         generation: u32,
@@ -472,7 +481,7 @@ impl Recovering {
         let mut result = Recovered { all_data_lost: true, missing, ..Recovered::default() };
         if !result.missing.is_empty() || !here.iter().any(|(node, ..)| *node == cx.config.node) {
             if !request.accept_data_loss {
-                cx.out.recoveries.push((request.id, Ok(result)));
+                cx.recovery_results().push((request.id, Ok(result)));
                 return Ok(None);
             }
             if result.missing.is_empty() {
@@ -513,7 +522,7 @@ impl Recovering {
         let base = MetaState { generation: generation.max(1), ..base };
         result.generation = Some(base.generation.saturating_add(1));
         if !request.accept_data_loss {
-            cx.out.recoveries.push((request.id, Ok(result)));
+            cx.recovery_results().push((request.id, Ok(result)));
             return Ok(None);
         }
         self.propose(cx, request, base, nodes, &[], &recreate, epoch, result, now)

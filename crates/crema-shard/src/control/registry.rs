@@ -3,7 +3,7 @@
 use super::NewTable;
 use super::placing::Placing;
 use crate::cluster::table::{MetaCommand, MetaState};
-use crate::context::Context;
+use crate::context::ControlContext;
 use crate::effect::Note;
 use crate::limits::MAX_NODES;
 use crate::message::{Control, NodeAddrs};
@@ -31,7 +31,7 @@ impl Registry {
 
     pub(super) fn register(
         &mut self,
-        cx: &mut Context,
+        cx: &mut ControlContext<'_>,
         placing: &mut Placing,
         (node, incarnation): (NodeId, Incarnation),
         addrs: NodeAddrs,
@@ -77,7 +77,7 @@ impl Registry {
         cx.propose(&MetaCommand::Register { node, incarnation, addrs, max_memory });
     }
 
-    fn decline(&mut self, cx: &mut Context, node: NodeId, refused: Incarnation, reason: String, now: Now) {
+    fn decline(&mut self, cx: &mut ControlContext<'_>, node: NodeId, refused: Incarnation, reason: String, now: Now) {
         if self.last_decline.is_none_or(|t| now.mono.since(t) >= LOG_DECLINED_EVERY) {
             self.last_decline = Some(now.mono);
             tracing::warn!("node {node} cannot be registered: {reason}");
@@ -87,17 +87,18 @@ impl Registry {
 
     // ---- as the node that registers ------------------------------------------------------------------------------
 
-    pub(super) fn id_in_use(&mut self, cx: &mut Context, by: Incarnation, now: Now) {
+    pub(super) fn id_in_use(&mut self, cx: &mut ControlContext<'_>, by: Incarnation, now: Now) {
         if self.last_id_note.is_none_or(|at| now.mono.since(at) >= NOTE_EVERY) {
             self.last_id_note = Some(now.mono);
-            cx.out.notes.push(Note::IdInUse { by });
+            cx.notes().push(Note::IdInUse { by });
         }
     }
 
-    pub(super) fn declined(&mut self, cx: &mut Context, by: NodeId, reason: String) {
+    pub(super) fn declined(&mut self, cx: &mut ControlContext<'_>, by: NodeId, reason: String) {
         if self.declined.as_ref() != Some(&reason) {
             tracing::warn!("node {by} does not register this node: {reason}");
-            (self.declined, cx.view_stale) = (Some(reason), true);
+            self.declined = Some(reason);
+            cx.renew_view();
         }
     }
 
@@ -108,7 +109,7 @@ impl Registry {
 }
 
 /// Repeats this node's requests until the table shows them.
-pub(super) fn repeat_requests(cx: &mut Context) {
+pub(super) fn repeat_requests(cx: &mut ControlContext<'_>) {
     let Some(state) = cx.state.clone() else { return };
     let (node, incarnation, draining) = (cx.config.node, cx.config.incarnation, cx.draining);
     let record = state.nodes.get(&node).filter(|record| record.incarnation == incarnation);
@@ -131,7 +132,7 @@ pub(super) fn repeat_requests(cx: &mut Context) {
     }
 }
 
-pub(super) fn set_draining(cx: &mut Context, node: NodeId, incarnation: Incarnation, draining: bool) {
+pub(super) fn set_draining(cx: &mut ControlContext<'_>, node: NodeId, incarnation: Incarnation, draining: bool) {
     let Some(record) = cx.state.as_ref().and_then(|s| s.nodes.get(&node)) else { return };
     if cx.leads_meta() && record.incarnation == incarnation && record.draining != draining {
         cx.propose(&MetaCommand::SetDraining { node, incarnation, draining });
@@ -139,7 +140,7 @@ pub(super) fn set_draining(cx: &mut Context, node: NodeId, incarnation: Incarnat
 }
 
 /// The meta group's leader proposes it. Other nodes `pass_on` an operator's request.
-pub(crate) fn finalize(cx: &mut Context, version: u32, pass_on: bool) {
+pub(crate) fn finalize(cx: &mut ControlContext<'_>, version: u32, pass_on: bool) {
     if cx.leads_meta() {
         cx.propose(&MetaCommand::Finalize { version });
     } else if pass_on {
@@ -148,7 +149,7 @@ pub(crate) fn finalize(cx: &mut Context, version: u32, pass_on: bool) {
 }
 
 /// Gives new ids to replicas that lost a part of their logs.
-pub(super) fn replace(cx: &mut Context, node: NodeId, incarnation: Incarnation, replicas: Vec<ReplicaId>) {
+pub(super) fn replace(cx: &mut ControlContext<'_>, node: NodeId, incarnation: Incarnation, replicas: Vec<ReplicaId>) {
     let due = cx.state.as_ref().is_some_and(|s| s.gives(node, incarnation, &replicas));
     if due && cx.leads_meta() {
         cx.propose(&MetaCommand::Replace { node, incarnation, replicas });
@@ -156,7 +157,7 @@ pub(super) fn replace(cx: &mut Context, node: NodeId, incarnation: Incarnation, 
 }
 
 /// Sends a newer table to a peer without a replica of the meta group.
-pub(crate) fn push_placement(cx: &mut Context, to: NodeId) {
+pub(crate) fn push_placement(cx: &mut ControlContext<'_>, to: NodeId) {
     let (Some(state), true) = (&cx.state, cx.leads_meta()) else { return };
     let Some(peer) = cx.links.peer(to) else { return };
     // A learner does not know the table yet.
@@ -171,7 +172,7 @@ pub(crate) fn push_placement(cx: &mut Context, to: NodeId) {
 }
 
 /// `fresh`: from the meta group's leader.
-pub(super) fn take_placement(cx: &mut Context, from: NodeId, bytes: &[u8], fresh: bool) -> Option<NewTable> {
+pub(super) fn take_placement(cx: &mut ControlContext<'_>, from: NodeId, bytes: &[u8], fresh: bool) -> Option<NewTable> {
     let mine = &cx.state.clone()?;
     let state = MetaState::decode(bytes).ok()?;
     if state.uuid != mine.uuid {
@@ -179,7 +180,7 @@ pub(super) fn take_placement(cx: &mut Context, from: NodeId, bytes: &[u8], fresh
         let weight = |table: &MetaState| (table.nodes.len(), Reverse(table.created_at));
         if weight(mine) <= weight(&state) {
             let (name, own, other) = (&state.cluster, mine.uuid, state.uuid);
-            cx.out.notes.push(Note::Misfit(format!(
+            cx.notes().push(Note::Misfit(format!(
                 "cluster {own} and cluster {other} share the name {name:?}. If this node replaces a lost one, it \
                      has created a cluster of its own: move its directory away, and start it with --join and --seeds. \
                      Otherwise give the clusters different names"
@@ -194,7 +195,7 @@ pub(super) fn take_placement(cx: &mut Context, from: NodeId, bytes: &[u8], fresh
     if conflict {
         let generation = state.generation;
         let note = format!("the cluster was recovered twice to generation {generation}: one of both has to go");
-        cx.out.notes.push(Note::Misfit(note));
+        cx.notes().push(Note::Misfit(note));
         return None;
     }
     let later = state.generation > mine.generation;

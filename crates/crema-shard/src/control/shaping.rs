@@ -2,7 +2,7 @@
 //! `docs/design/shard-count.md`.
 
 use crate::cluster::table::{Divided, MetaCommand, MetaState};
-use crate::context::Context;
+use crate::context::{Context, ControlContext};
 use crate::message::{Control, Load, United};
 use crate::reshape::rules::{REPORT_PERIOD, Rules};
 use crate::reshape::split;
@@ -72,7 +72,7 @@ impl Shaping {
     }
 
     /// As the meta group's leader. Returns whether a change is about to begin.
-    pub(super) fn plan_changes(&mut self, cx: &mut Context, groups_to_move: usize, now: Now) -> bool {
+    pub(super) fn plan_changes(&mut self, cx: &mut ControlContext<'_>, groups_to_move: usize, now: Now) -> bool {
         let Some(state) = cx.state.clone() else { return false };
         self.watch_merge(cx, &state, now);
         if state.shape.split.is_some() && state.shape.goal == Goal::Rules {
@@ -124,7 +124,7 @@ impl Shaping {
     }
 
     /// A merge that cannot go on must not keep splits and moves waiting.
-    fn watch_merge(&mut self, cx: &mut Context, state: &MetaState, now: Now) {
+    fn watch_merge(&mut self, cx: &mut ControlContext<'_>, state: &MetaState, now: Now) {
         let waiting = state.shape.merge.and_then(|pair| match missing_node(cx, state, pair) {
             Some(_) => Some((pair, CANCEL_AFTER)),
             None if waits_for_disk(cx, state, pair, state.shape.reason) => Some((pair, CANCEL_AFTER)),
@@ -176,7 +176,7 @@ fn missing_node(cx: &Context, state: &MetaState, pair: [ShardId; 2]) -> Option<N
 }
 
 /// The meta group's leader proposes it. Other nodes `pass_on` an operator's request.
-pub(crate) fn ask_for_change(cx: &mut Context, change: Change, pass_on: bool, now: Now) {
+pub(crate) fn ask_for_change(cx: &mut ControlContext<'_>, change: Change, pass_on: bool, now: Now) {
     // Earlier programs cannot decode these messages. Without a leader, a shard may have a child that the table lacks.
     let is_possible = cx.state.as_deref().is_some_and(|state| {
         !state.shape.intends(change) && (matches!(change, Change::Aim(_)) || knows_all_leaders(cx, state))
@@ -192,13 +192,13 @@ fn knows_all_leaders(cx: &Context, state: &MetaState) -> bool {
     state.groups().all(|id| cx.router.claim(id).leader.is_some())
 }
 
-fn propose_change(cx: &mut Context, change: Change, reason: Reason, now: Now) {
+fn propose_change(cx: &mut ControlContext<'_>, change: Change, reason: Reason, now: Now) {
     let command = MetaCommand::Reshape { change, reason, now: now.wall };
     cx.propose(&command);
 }
 
 /// Reports the splits and merges of the replicas here that the table lacks.
-pub(crate) fn report_changes(cx: &mut Context, state: &MetaState) {
+pub(crate) fn report_changes(cx: &mut ControlContext<'_>, state: &MetaState) {
     let divided = cx.replicas.iter().find_map(|replica| split::unreported(replica.group(), state));
     match divided {
         Some(report) if cx.leads_meta() => take_divided(cx, report),
@@ -212,13 +212,13 @@ pub(crate) fn report_changes(cx: &mut Context, state: &MetaState) {
     }
 }
 
-pub(super) fn take_divided(cx: &mut Context, report: Divided) {
+pub(super) fn take_divided(cx: &mut ControlContext<'_>, report: Divided) {
     if cx.leads_meta() && cx.state.as_ref().is_some_and(|state| state.lacks(report.parent, &report.birth.0)) {
         cx.propose(&MetaCommand::Divided(report));
     }
 }
 
-pub(super) fn take_united(cx: &mut Context, report: United) {
+pub(super) fn take_united(cx: &mut ControlContext<'_>, report: United) {
     if cx.leads_meta() && cx.state.as_ref().is_some_and(|state| state.lacks_merge(&report)) {
         cx.propose(&MetaCommand::United(report));
     }

@@ -3,7 +3,7 @@
 
 use crate::attendance::{Attendance, Presence};
 use crate::cluster::table::{MetaState, NodeRecord};
-use crate::context::Context;
+use crate::context::{Context, ControlContext};
 use crate::effect::Note;
 use crate::members::Member;
 use crate::message::Control;
@@ -26,7 +26,7 @@ pub(crate) struct Stops {
 }
 
 impl Stops {
-    pub(super) fn hear_stop(&mut self, cx: &mut Context, node: NodeId, stops: bool) {
+    pub(super) fn hear_stop(&mut self, cx: &mut ControlContext<'_>, node: NodeId, stops: bool) {
         match Self::newest_process(cx, node).filter(|_| stops) {
             Some(process) => self.announced.insert(node, process),
             None => self.announced.remove(&node),
@@ -50,7 +50,7 @@ impl Stops {
     }
 
     /// Call this with each tick, and for each new table.
-    pub(crate) fn watch(&mut self, cx: &mut Context) {
+    pub(crate) fn watch(&mut self, cx: &mut ControlContext<'_>) {
         let Some(state) = &cx.state else { return };
         let mut announced = std::mem::take(&mut self.announced);
         announced.retain(|node, process| Self::newest_process(cx, *node) == Some(*process));
@@ -76,7 +76,7 @@ impl Stops {
             true => Attendance::new(state.nodes.iter().map(presence), min_replicas, has_disk),
             false => Attendance::default(),
         };
-        cx.replicas.set_attendance(attendance, &mut cx.out);
+        cx.set_attendance(attendance);
     }
 
     /// Whether the node has stopped or is about to, as planned. One that has started again does not count.
@@ -138,7 +138,7 @@ impl Stops {
     }
 
     /// From now on, no replica here promotes the sender. The answer waits for the steps that are under way.
-    pub(super) fn answer_may_i_go(&mut self, cx: &mut Context, state: &MetaState, from: NodeId) {
+    pub(super) fn answer_may_i_go(&mut self, cx: &mut ControlContext<'_>, state: &MetaState, from: NodeId) {
         self.hear_stop(cx, from, true);
         let is_needed = |replica: &Replica| {
             let is_member = replica.members().all().any(|member| member.node == from);
@@ -152,14 +152,14 @@ impl Stops {
     }
 
     /// Call this with each tick of a node that drains. `has_leaders`: it has leaderships that others could take.
-    pub(super) fn end_drain(&mut self, cx: &mut Context, state: &MetaState, has_leaders: bool) {
+    pub(super) fn end_drain(&mut self, cx: &mut ControlContext<'_>, state: &MetaState, has_leaders: bool) {
         if !self.is_drained && (self.is_whole_stop(cx, state) || !has_leaders && self.may_go(cx, state)) {
             self.is_drained = true;
-            cx.out.notes.push(Note::Drained);
+            cx.notes().push(Note::Drained);
         }
     }
 
-    fn may_go(&self, cx: &mut Context, state: &MetaState) -> bool {
+    fn may_go(&self, cx: &mut ControlContext<'_>, state: &MetaState) -> bool {
         let mut live = Vec::from_iter(cx.links.peers().keys().copied().filter(|node| cx.links.is_live(*node)));
         let own = state.nodes.get(&cx.config.node);
         let is_recorded = own.is_none_or(|record| record.draining || record.incarnation != cx.config.incarnation);

@@ -194,13 +194,13 @@ impl Host {
                 }
             }
             // Operators.
-            Input::Finalize(version) => control::finalize(cx, version, true),
+            Input::Finalize(version) => control::finalize(&mut cx.for_control(), version, true),
             Input::Backup(number, request) => {
                 self.with_backups(now, |backups, cx| backups.take_request(cx, now, number, request))
             }
-            Input::Reshape(change) => control::ask_for_change(cx, change, true, now),
-            Input::Recover(request) => self.control.recover(cx, now, request),
-            Input::ChangeVoters(request) => self.control.placing.change_voters(cx, now, request),
+            Input::Reshape(change) => control::ask_for_change(&mut cx.for_control(), change, true, now),
+            Input::Recover(request) => self.control.recover(&mut cx.for_control(), now, request),
+            Input::ChangeVoters(request) => self.control.placing.change_voters(&mut cx.for_control(), now, request),
             Input::Drain => self.drain(now),
             Input::TransferLeader { shard, to } => self.transfer_leader(shard, to),
             Input::NodeReport(report) => observing::Observing::send_node_report(cx, report),
@@ -333,22 +333,22 @@ impl Host {
     }
 
     fn tick_control(&mut self, now: Now) {
-        self.control.freshness.tick(&mut self.cx, now.mono);
-        self.control.stops.watch(&mut self.cx);
+        self.control.freshness.tick(&mut self.cx.for_control(), now.mono);
+        self.control.stops.watch(&mut self.cx.for_control());
         self.adopt_again(now);
-        match self.control.tick_recovery(&mut self.cx, now) {
+        match self.control.tick_recovery(&mut self.cx.for_control(), now) {
             Some(RecoveryStep::Ask) => self.due.ask = now.mono,
             Some(RecoveryStep::Adopt(state)) => self.adopt_recovered(state, now),
             None => {}
         }
-        self.control.tick_placement(&mut self.cx, now);
+        self.control.tick_placement(&mut self.cx.for_control(), now);
         self.advance_reshaping(now);
         match self.load.report(&self.cx, self.transactions.counts().requests, now) {
             Some((leader, load)) if leader == self.cx.config.node => self.control.shaping.hear(leader, load, now.mono),
             Some((leader, load)) => self.cx.control(leader, &Control::of_load(load)),
             None => {}
         }
-        self.control.tick_balance(&mut self.cx, now);
+        self.control.tick_balance(&mut self.cx.for_control(), now);
     }
 
     fn watch_disk(&mut self, now: Now) {

@@ -291,7 +291,7 @@ impl Host {
                 if let Some(share) = cx.links.take_heartbeat((from, incarnation), epoch, share, now.mono) {
                     cx.replicas.set_share(from, share);
                 }
-                control::push_placement(cx, from);
+                control::push_placement(&mut cx.for_control(), from);
             }
             Control::Health(health) => {
                 let until = now.mono.after(cx.config.timing.heartbeat_timeout);
@@ -303,7 +303,9 @@ impl Host {
             message => {
                 let rest =
                     if cx.state.is_some() { self.take_report(now, from, incarnation, message) } else { Some(message) };
-                let table = rest.and_then(|message| self.control.take(&mut self.cx, now, (from, incarnation), message));
+                let table = rest.and_then(|message| {
+                    self.control.take(&mut self.cx.for_control(), now, (from, incarnation), message)
+                });
                 table.into_iter().for_each(|table| self.take_table(table, now));
             }
         }

@@ -37,7 +37,7 @@ impl Host {
         self.with_backups(now, |backups, cx| backups.take_cut_results(cx, now));
         self.cx.links.flush(now.mono, &mut self.cx.out.sends);
         lost.into_iter().for_each(|node| self.clients.requests_dropped(node, now.mono));
-        self.control.freshness.check(&mut self.cx, now.mono);
+        self.control.freshness.check(&mut self.cx.for_control(), now.mono);
         self.publish_view();
         self.observing.counters.count_notes(&self.cx.out.notes);
         debug_assert!(effects.is_empty(), "the effects of the last poll were not performed");

@@ -43,7 +43,7 @@ impl Host {
             let is_fresh = cx.state.is_some() && cx.replicas.keeps_meta();
             self.take_table(NewTable::of(state, is_fresh), now);
             let peers = Vec::from_iter(self.cx.links.peers().keys().copied());
-            peers.into_iter().for_each(|peer| control::push_placement(&mut self.cx, peer));
+            peers.into_iter().for_each(|peer| control::push_placement(&mut self.cx.for_control(), peer));
             self.clients.retarget_all(&mut self.cx);
         }
     }
@@ -80,7 +80,7 @@ impl Host {
         self.clients.follow_table(cx, &state);
         cx.links.set_nodes(partners_of(cx.config.node, &state), |node| state.departed.contains_key(&node));
         (cx.state, cx.view_stale, self.due.ask) = (Some(state.clone()), true, now.mono);
-        self.control.stops.watch(cx);
+        self.control.stops.watch(&mut cx.for_control());
         self.follow_slots(&state, now);
         self.advance_reshaping(now);
     }
@@ -123,18 +123,18 @@ impl Host {
                 split.want(participant, leader, group, wanted, now)
             });
         }
-        control::report_changes(cx, &state);
+        control::report_changes(&mut cx.for_control(), &state);
     }
 
     /// Repeats the requests that the table does not show yet, and asks for unknown leaders.
     pub(super) fn ask(&mut self, now: Now) {
         let is_member = self.cx.state.is_some();
-        if !is_member && let Some(table) = self.control.ask_for_table(&mut self.cx, now) {
+        if !is_member && let Some(table) = self.control.ask_for_table(&mut self.cx.for_control(), now) {
             self.take_table(table, now);
         }
-        self.control.repeat_recovery(&mut self.cx);
+        self.control.repeat_recovery(&mut self.cx.for_control());
         if is_member {
-            self.control.repeat_requests(&mut self.cx);
+            self.control.repeat_requests(&mut self.cx.for_control());
             if self.view.not_ready.is_some() {
                 self.clients.ask_for_leaders(&mut self.cx);
             }
