@@ -176,6 +176,10 @@ impl Group {
         if entry.index <= self.applied().0 {
             return Ok(());
         }
+        debug_assert!(
+            entry.index == self.applied().0 + 1 && entry.index <= self.raft.committed().0,
+            "committed entries, in order"
+        );
         let is_normal = entry.entry_type == EntryType::EntryNormal;
         let need = self.data().filter(|_| is_normal).and_then(|data| {
             Need::of(&entry.data).filter(|need| !matches!(need, Need::State(merge) if !data.allows_merge(merge)))

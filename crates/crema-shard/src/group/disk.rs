@@ -286,6 +286,7 @@ impl Disk {
         let (term, members) = (raft.applied_term().0, raft.members());
         let Some(disk) = &mut self.0 else { return };
         let record = installed.map(|index| {
+            debug_assert!(index >= disk.start && disk.has_open_file, "the file of the snapshot must still exist");
             let start = Start::At(Point { index, term, members: members.clone() });
             (disk.rule.log, disk.rule.peak, disk.start, disk.parent) = (0, 0, index, None);
             (disk.checkpoint, disk.has_open_file) = (None, false);
@@ -459,6 +460,7 @@ impl Disk {
     pub(super) fn checkpoint_written(&mut self, raft: &RaftNode, file: u64, seq: u32, out: &mut Effects) {
         let Some(disk) = &mut self.0 else { return };
         let Some(c) = disk.checkpoint.as_mut().filter(|c| c.file == file) else { return };
+        debug_assert!(seq < c.made);
         c.written = c.written.max(seq + 1);
         if !c.whole || c.written < c.made {
             return;
@@ -481,6 +483,7 @@ impl Disk {
     /// The state at `point` is durable.
     pub(super) fn stands_on(&mut self, raft: &RaftNode, point: Point, bytes: u64, out: &mut Effects) {
         let Some(disk) = &mut self.0 else { return };
+        debug_assert!(point.index >= disk.start, "older checkpoints may be deleted");
         (disk.rule.file, disk.start, disk.parent) = (bytes, point.index, None);
         (disk.rule.log, disk.has_open_file) = (0, false);
         if disk.begins {

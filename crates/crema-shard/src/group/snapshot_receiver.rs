@@ -199,6 +199,7 @@ impl SnapshotReceiver {
     /// Takes the snapshot that raft-rs has accepted, and hands out with this Ready.
     pub(super) fn take_accepted(&mut self, index: u64, term: u64, ready: u64) -> Option<Prepared> {
         let prepared = self.prepared.take().filter(|p| (p.point.index, p.point.term) == (index, term))?;
+        debug_assert!(self.is_stored(), "the record must name a durable file");
         (self.incoming, self.installing, self.has_shed) = (None, Some(ready), false);
         Some(prepared)
     }
@@ -324,6 +325,7 @@ impl SnapshotReceiver {
 
     pub(super) fn chunk_written(&mut self, raft: &RaftNode, file: u64, seq: u32, out: &mut Effects) {
         let Some(incoming) = self.incoming.as_mut().filter(|i| i.file == Some(file)) else { return };
+        debug_assert!(seq < incoming.next);
         incoming.written = incoming.written.max(seq + 1);
         let (sender, transfer) = (incoming.sender, incoming.transfer);
         let (next, complete) = incoming.acknowledged();

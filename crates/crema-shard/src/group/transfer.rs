@@ -184,6 +184,7 @@ impl Outgoing {
 
     /// raft-rs has sent MsgSnapshot.
     pub fn announced(&mut self, now: MonoTime) {
+        debug_assert!(self.complete, "the receiver would refuse it");
         self.announced = Some(now);
         self.announcements += 1;
     }

@@ -33,6 +33,7 @@ impl Unpersisted {
     }
 
     pub(super) fn push(&mut self, ready: WaitingReady) {
+        debug_assert!(self.readys.last().is_none_or(|last| last.number < ready.number), "they become durable in order");
         self.readys.push(ready);
     }
 

@@ -175,6 +175,7 @@ impl Leader {
         let taken = self.queues.shard.take(result.requests, false);
         let writes = || taken.iter().filter_map(Queued::write);
         let tickets: Vec<Ticket> = writes().map(|write| write.ticket).collect();
+        debug_assert!(tickets.len() == result.requests, "the writes of a job stay in the queue");
         if let Some(next) = self.queues.shard.writes_mut().next() {
             next.room = next.room.max(result.needs_bytes);
             next.script.iter_mut().for_each(|script| script.is_cross_shard |= result.needs_other_shards);

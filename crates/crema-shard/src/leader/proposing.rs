@@ -175,6 +175,7 @@ impl Leader {
         out: &mut Effects,
     ) -> bool {
         if group.data().is_some_and(|data| data.version().allows_large()) && request_limits().is_large(entry.left()) {
+            debug_assert!(!self.is_between_chunks(), "one large entry at a time");
             self.unproposed = Some(Unproposed { entry, tickets });
             self.propose_chunks(group, now, out);
             return true;

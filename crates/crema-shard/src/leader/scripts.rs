@@ -238,6 +238,7 @@ impl JobScheduler {
             false if allows_large => (Duration::MAX, true),
             _ => (deadline.saturating_add(Duration::from_secs(uploaded / UPLOADED_BYTES_PER_S)), uploaded > 0),
         };
+        debug_assert!(self.job.is_none() && writes <= queues[source].len(), "one job at a time, with queued writes");
         let id = group.next_job_id();
         let (handover, (stopped, result, follows, works_until, worked)) = (job.handover(), Default::default());
         self.job = Some(StartedJob {

@@ -172,6 +172,7 @@ impl Sender {
     }
 
     fn count_answer(&mut self, id: u64) {
+        debug_assert!(self.open.get(&id).is_some_and(|message| message.missing > 0), "each answer counts once");
         self.open.entry(id).and_modify(|message| message.missing -= 1);
         if self.open.get(&id).is_some_and(|message| message.missing == 0 && !message.needs_stamp)
             && let Some(Open { publisher: Some(publisher), subscribers, .. }) = self.open.remove(&id)

@@ -86,7 +86,9 @@ impl Replica {
 
     #[inline]
     fn propose(&mut self, now: Now, out: &mut Effects) {
-        self.led_mut().into_iter().for_each(|(leading, group)| leading.propose(group, now, out));
+        if let Some((leading, group)) = self.led_mut() {
+            leading.propose(group, now, out);
+        }
     }
 
     #[inline]
@@ -100,7 +102,9 @@ impl Replica {
     #[inline]
     fn serve_reads(&mut self, now: Now, rooms: &mut AnswerRooms, out: &mut Effects) {
         self.answer_reads(now, rooms, out);
-        self.led_mut().into_iter().for_each(|(leading, group)| leading.leader.begin_reads(group, now.mono));
+        if let Some((leading, group)) = self.led_mut() {
+            leading.leader.begin_reads(group, now.mono);
+        }
     }
 
     /// Returns whether there was a Ready.

@@ -44,6 +44,7 @@ impl WantedSplit {
         let Some((Intent { first_replica, .. }, split)) = self.0.take().filter(|_| group.raft().is_settled()) else {
             return;
         };
+        debug_assert!(group.applied() == group.last_index(), "the split was chosen for this state");
         let Members { epoch, voters: parents, .. } = group.raft().members().clone();
         let split =
             Split { group: InitialMembers { first_replica, term: group.term(), epoch, parents }.encode(), ..split };

@@ -373,6 +373,7 @@ impl Coordinator {
         if let Phase::Deciding = attempt.phase
             && attempt.awaited.is_empty()
         {
+            debug_assert!(matches!(attempt.phase, Phase::Deciding), "only an applied decision commits");
             attempt.end(true, node);
             self.group_commit.committed(attempt.grouped, self.queued(node).unwrap_or(0), now.mono);
             self.patience = (self.patience / 2).max(LEAST_PATIENCE);
@@ -457,6 +458,7 @@ impl Coordinator {
             },
             Phase::Preparing(result) if attempt.awaited.is_empty() => {
                 let (mut result, batch) = (std::mem::take(&mut **result), attempt.batch);
+                debug_assert!(result.requests > 0 && attempt.global_lock_at.is_none(), "`prepare` has seen to that");
                 let is_whole =
                     result.requests == batch.writes && batch.is_of_cross_shard_session() && attempt.rank.is_some();
                 attempt.grouped = if is_whole { batch.writes } else { 0 };
@@ -514,6 +516,7 @@ impl Coordinator {
         node: &mut impl Shards,
         now: Now,
     ) -> Result<(), Abort> {
+        debug_assert!(attempt.awaited.is_empty(), "all offers are logged");
         let (job, cross_shard) = (attempt.job, result.cross_shard.as_mut().ok_or(Abort)?);
         let shares = std::mem::take(&mut cross_shard.shares);
         self.recent = shares.iter().map(|share| share.shard).collect();
@@ -536,6 +539,7 @@ impl Coordinator {
         });
         let patience = self.patience_for(attempt, shares.iter().map(|share| share.effects.len()).sum(), now);
         for share in shares {
+            debug_assert!(share.shard != self.shard, "its own effects are in the decision");
             let locked = attempt.members.get(&share.shard).and_then(|member| member.locked).ok_or(Abort)?;
             if patience > LOCK_TIMEOUT / 2 {
                 // Renewals would wait behind the effects.

@@ -421,6 +421,8 @@ impl Participant {
         let Some(machine) = group.data().filter(|machine| machine.version().at_least(CROSS_SHARD_VERSION)) else {
             return Granted::NoOne;
         };
+        debug_assert!(self.lock.is_none() && self.logging.is_none(), "one transaction at a time");
+        debug_assert!(group.applied() == group.last_index() && !leader.has_job(), "the lock is for the end of the log");
         self.waiting.pop_front();
         let (job, ticket) = match request.owner {
             LockOwner::Transaction(job, ticket) => (job, ticket),
@@ -506,6 +508,7 @@ impl Participant {
             }
             _ => return Some(TxnReport::Failed),
         };
+        debug_assert!(job.coordinator != group.shard(), "a coordinator decides instead");
         let entry = Step::prepare(job, effects, stamp, wall_offset);
         (!self.log_step(leader, group, (job, ticket), (entry, Vec::new()), now, out)).then_some(TxnReport::Failed)
     }
@@ -588,6 +591,7 @@ impl Participant {
     #[inline]
     pub(crate) fn propose_finish(&mut self, leader: &mut Leader, group: &mut Group, now: Now, out: &mut Effects) {
         let Some((job, has_committed)) = self.outcome else { return };
+        debug_assert!(!leader.is_between_chunks(), "the outcome follows the whole `Prepare`");
         let entry = Step::Finish(job, has_committed).encode(group.stamp(now), 0);
         if leader.propose_entries(group, vec![(entry, Vec::new())], now, out) {
             (self.outcome, self.finish) = (None, group.last_index());

@@ -181,6 +181,7 @@ impl Flow {
                 return false;
             }
         };
+        debug_assert!(self.sent <= self.ever_sent && self.ever_sent <= self.window.len());
         let low = Seq(self.low());
         let mut allowed = self.congestion.room(|| self.sent_bytes());
         while self.sent < self.window.len().min(SESSION_WINDOW) && allowed > 0 {
@@ -199,6 +200,7 @@ impl Flow {
             }
             if write.state == WriteState::Waiting {
                 let (tag, ops) = (SessionTag { session, seq: Seq(write.seq), low }, write.ops.clone());
+                debug_assert!(low < tag.seq && write.seq <= self.numbered, "the session would skip the write");
                 room.take(ops.len());
                 allowed = allowed.saturating_sub(ops.len());
                 self.unconfirmed_bytes = 0;

@@ -127,6 +127,7 @@ impl Write {
 
     /// Makes a batch of the write at this position and the runs behind it. None of them may have been sent.
     pub(super) fn join(window: &mut VecDeque<Write>, at: usize) {
+        debug_assert!(window[at].seq == 0, "a write keeps its numbers");
         let (head, mut count, mut bytes) = (&window[at], 0, 0);
         let deadlines = head.deadline..=head.deadline.after(DEADLINE_SPREAD);
         let joins = |write: &&Write| {
