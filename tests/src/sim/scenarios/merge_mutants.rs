@@ -17,6 +17,7 @@ pub(super) fn finds(mutant: Mutant, holds: impl Fn(u64) -> bool) {
     assert!((1..=6).all(&holds), "without the mutant");
     plant(Some(mutant));
     assert!(!(1..=6).all(&holds), "the mutant survives");
+    plant(None);
 }
 
 fn any_replica(world: &World, shard: ShardId, is: impl Fn(&Replica) -> bool) -> bool {

@@ -120,8 +120,11 @@ fn a_burst_on_a_slow_link_disconnects_no_subscriber_and_sends_nothing_that_has_f
         publish(&mut s, NodeId(2), small, &i.to_string());
         s.run(100);
     }
-    let sent = burst.into_iter().filter(|asked| replied(&s.answer(*asked, 1_000))).count();
-    assert!((50..200).contains(&sent), "{sent}");
+    let results = Vec::from_iter(burst.into_iter().map(|asked| s.answer(asked, 1_000)));
+    let acknowledged = results.iter().filter(|result| replied(result)).count();
+    // These were on the link at their deadline.
+    let sent = acknowledged + results.iter().filter(|result| **result == Some(ClientResult::Unknown)).count();
+    assert!(acknowledged >= 50 && sent < 200, "{acknowledged} of {sent}");
     let all = received(&mut s, subscribers[0]);
     assert_eq!(all.len(), sent + 80);
     assert!(subscribers[1..].iter().all(|subscriber| received(&mut s, *subscriber) == all));
