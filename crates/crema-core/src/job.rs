@@ -1,4 +1,4 @@
-//! A job turns requests with scripts into one log entry. See `docs/design/scripts.md`.
+//! A job turns scripts and transactions into log entries. See `docs/design/scripts.md`.
 //!
 //! ```text
 //!   StateMachine::job --> Job --another thread--> Job::run --> JobResult: the entry

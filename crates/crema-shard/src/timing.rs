@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
-/// The global lock ends after this time without a renewal, and a shard lock no sooner.
+/// A lock lasts at least so long without a renewal.
 pub(crate) const LOCK_TIMEOUT: Duration = Duration::from_millis(600);
 
 /// Periods and time limits. Ticks are Raft ticks.

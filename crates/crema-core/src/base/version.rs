@@ -128,6 +128,8 @@ pub const SPECULATION_VERSION: u32 = 16;
 pub const OFFER_VERSION: u32 = 16;
 /// Leaders report their huge uploads to all nodes.
 pub const UPLOAD_REPORT_VERSION: u32 = 16;
+/// `apply` keeps an upload from crowding out others.
+pub const UPLOAD_TURN_VERSION: u32 = 16;
 /// RESTORE, and ZADD with many members, keep the scores of -0 that Redis keeps.
 pub const NEGATIVE_ZERO_VERSION: u32 = 16;
 /// The first one with all that Redis 8.10 sends to a replica: hashes with templates in RESTORE, LMOVEM and XIDMPRECORD.

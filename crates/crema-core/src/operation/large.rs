@@ -12,7 +12,7 @@ use crate::error::{CodecError, OpError};
 use crate::extras::uploads::UploadId;
 use crate::limits::{LimitPolicy, MAX_ENCODED_BYTES, PLAIN_REQUEST_BYTES};
 use crate::reply::Reply;
-use crate::version::UPLOAD_REPORT_VERSION;
+use crate::version::UPLOAD_TURN_VERSION;
 use crate::wire;
 use serde::{Deserialize, Serialize};
 
@@ -61,7 +61,7 @@ impl<'a> UploadChunk<'a> {
 
     /// A few such uploads would leave a small cache no room for any of their values.
     fn crowds_out_others(&self, state: &State<'_>) -> bool {
-        state.extras.version.at_least(UPLOAD_REPORT_VERSION)
+        state.extras.version.at_least(UPLOAD_TURN_VERSION)
             && state.limits.policy == LimitPolicy::Evict
             && state.extras.memory.is_some_and(|memory| self.total > memory / 6)
     }

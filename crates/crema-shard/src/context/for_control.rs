@@ -1,4 +1,5 @@
-//! All that the control plane may do to its node. It reads the whole [`Context`], but it cannot reach requests, links or logs.
+//! All that the control plane may do to its node. It reads the whole [`Context`], but changes it only through
+//! these methods.
 
 use super::Context;
 use crate::attendance::Attendance;
@@ -83,7 +84,7 @@ impl<'a> ControlContext<'a> {
         self.0.set_down(down);
     }
 
-    pub(crate) fn renew_view(&mut self) {
+    pub(crate) fn mark_view_stale(&mut self) {
         self.0.view_stale = true;
     }
 

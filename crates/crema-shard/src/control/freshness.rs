@@ -46,7 +46,7 @@ impl TableFreshness {
     pub(crate) fn check(&mut self, cx: &mut ControlContext<'_>, now: MonoTime) {
         if !self.has_been_current && Self::has_present_table(cx, now) {
             self.has_been_current = true;
-            cx.renew_view();
+            cx.mark_view_stale();
         }
     }
 
@@ -85,7 +85,7 @@ impl TableFreshness {
             }
         }
         if std::mem::replace(&mut self.is_outdated, is_outdated) != is_outdated {
-            cx.renew_view();
+            cx.mark_view_stale();
         }
     }
 }

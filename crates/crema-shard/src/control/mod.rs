@@ -164,7 +164,7 @@ impl ControlPlane {
         let (sends, decision) = self.bootstrap.tick(now.wall);
         cx.control_all(sends);
         cx.notes().extend(self.bootstrap.take_lasting_refusal().map(Note::Misfit));
-        cx.renew_view();
+        cx.mark_view_stale();
         decided(cx, decision?, now)
     }
 

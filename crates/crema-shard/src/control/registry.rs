@@ -98,7 +98,7 @@ impl Registry {
         if self.declined.as_ref() != Some(&reason) {
             tracing::warn!("node {by} does not register this node: {reason}");
             self.declined = Some(reason);
-            cx.renew_view();
+            cx.mark_view_stale();
         }
     }
 

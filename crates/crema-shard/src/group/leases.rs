@@ -48,11 +48,11 @@ impl LeaseState {
         LeaseState { promise, renewal: Renewal::new(mode), grants, follower_lease, read_context: (context_prefix, 0) }
     }
 
-    pub(super) fn is_held_by(&self, raft: &RaftNode, leading: Option<&LeaderState>, now: MonoTime) -> bool {
+    pub(super) fn has_leader_lease(&self, raft: &RaftNode, leading: Option<&LeaderState>, now: MonoTime) -> bool {
         self.renewal.allows_lease(raft) && leading.is_some_and(|leading| leading.lease.holds(now))
     }
 
-    pub(super) fn forbid_vote(&self, raft: &RaftNode, now: MonoTime) -> bool {
+    pub(super) fn is_vote_forbidden(&self, raft: &RaftNode, now: MonoTime) -> bool {
         self.promise.binds(now) && !planted(Mutant::NoPromise) || self.grants.forbids_vote(now) && !raft.leads()
     }
 
@@ -105,7 +105,8 @@ impl Leases<'_> {
     }
 
     pub(super) fn tick(&mut self, now: Now, out: &mut Effects) {
-        let has_run_out = self.leading.as_ref().is_some_and(|leading| !leading.lease.suspended()) && !self.is_held(now);
+        let has_run_out =
+            self.leading.as_ref().is_some_and(|leading| !leading.lease.suspended()) && !self.has_leader_lease(now);
         self.counts.leases_lost += u64::from(self.own.renewal.set_renewing(false) && has_run_out);
         self.own.grants.expire(self.raft, now.mono);
         match self.leading {
@@ -192,8 +193,8 @@ impl Leases<'_> {
 
     // ---- reads -------------------------------------------------------------------------------------------------
 
-    fn is_held(&self, now: Now) -> bool {
-        self.own.is_held_by(self.raft, self.leading.as_ref(), now.mono)
+    fn has_leader_lease(&self, now: Now) -> bool {
+        self.own.has_leader_lease(self.raft, self.leading.as_ref(), now.mono)
     }
 
     /// Opens the keys to readers on other threads while it has a lease, unless it leads and the caches of clients are behind.
@@ -244,7 +245,9 @@ impl Leases<'_> {
                 _ => {}
             }
         }
-        self.own.renewal.set_renewing(self.is_held(now) && (is_in_round || matches!(next, Renewing::Round(_))));
+        self.own
+            .renewal
+            .set_renewing(self.has_leader_lease(now) && (is_in_round || matches!(next, Renewing::Round(_))));
         next
     }
 

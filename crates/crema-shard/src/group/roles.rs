@@ -1,4 +1,4 @@
-//! Messages and ticks, the roles that they cause, and the leases of these roles.
+//! Messages and ticks, and the roles that they cause.
 
 use super::Group;
 use super::backup::MayBegin;
@@ -390,12 +390,12 @@ impl Group {
 
     /// Whether it can answer a linearizable read without messages.
     pub fn holds_lease(&self, now: Now) -> bool {
-        self.leases.is_held_by(&self.raft, self.leading.as_ref(), now.mono)
+        self.leases.has_leader_lease(&self.raft, self.leading.as_ref(), now.mono)
     }
 
     /// Whether it must not vote for another candidate.
     pub fn promised(&self, now: Now) -> bool {
-        self.leases.forbid_vote(&self.raft, now.mono)
+        self.leases.is_vote_forbidden(&self.raft, now.mono)
     }
 }
 

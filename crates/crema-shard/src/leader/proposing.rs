@@ -55,8 +55,9 @@ impl Leader {
 
     /// Proposes the whole queue while the machine is lent. The gate must be open.
     pub(crate) fn propose_unchecked(&mut self, group: &mut Group, now: Now, out: &mut Effects) {
-        // Before a message, a whole round must stop the readers on other threads.
-        if !self.publishing.expects_run {
+        // Before a message, a whole round must stop the readers on other threads. And the lock of a queued transaction
+        // would wait for these entries.
+        if !self.publishing.expects_run && self.queues.cross_shard.is_empty() {
             let queue = self.queues.shard.take_all();
             self.propose_queued(group, queue, now, out);
         }

@@ -8,12 +8,14 @@ use crema_core::mutant::{Mutant, planted};
 /// What stands between a leader's queue and its log. If several reasons hold, this is the first one.
 ///
 /// ```text
-///   Open --a script is queued--> NextJob --> Script --its entry is large--> Chunks --> Open
+///   Open --> ScriptsQueued --> JobRunning --its entry is large--> Chunks --> Open
 ///     \--> LockPending --> Locked --Prepare--> Prepared --the outcome arrives--> Outcome --Finish--> Open
 ///      \            \         \--the right shard of a merge--> Sealed --abort--> Outcome
 ///       \            \--Split or Merge is proposed--> Reshaping --it is applied--> Open
 ///        \--> Transfer --> Open, or the end of the leadership
 /// ```
+///
+/// `Backlog` and `MemoryLimited` are like `Open`, but each write must fit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WriteGate {
     /// Another replica takes over as leader. Raft takes no entry at all.
@@ -31,18 +33,18 @@ pub enum WriteGate {
     /// It waits for the outcome of a cross-shard transaction.
     Prepared,
     /// A job runs, and its effects must be the next entry.
-    Script,
+    JobRunning,
     /// One last batch may go. Then a transaction or a split gets the shard.
     LockPending,
     /// The queue has scripts, so its writes go through a job.
-    NextJob,
+    ScriptsQueued,
     /// A member is slow or gets a snapshot.
     Backlog {
         /// Bytes of further entries that it may lack.
         room: usize,
     },
     /// Only the writes go that fit into the shard's memory.
-    Memory,
+    MemoryLimited,
     /// All of the queue enters the log.
     Open,
 }
@@ -67,12 +69,12 @@ impl WriteGate {
                     WriteGate::Prepared
                 }
             }
-            () if leader.has_running_job() => WriteGate::Script,
+            () if leader.has_running_job() => WriteGate::JobRunning,
             () if participant.is_lock_pending() => WriteGate::LockPending,
-            () if leader.has_queued_scripts() => WriteGate::NextJob,
+            () if leader.has_queued_scripts() => WriteGate::ScriptsQueued,
             () => match group.raft().log_room() {
                 Some(room) => WriteGate::Backlog { room },
-                None if leader.has_memory_limit() => WriteGate::Memory,
+                None if leader.has_memory_limit() => WriteGate::MemoryLimited,
                 None => WriteGate::Open,
             },
         }
@@ -81,6 +83,6 @@ impl WriteGate {
     /// Whether the leader proposes nothing of its queue, not even entries without a client.
     pub fn pauses_all(self) -> bool {
         use WriteGate::*;
-        !matches!(self, LockPending | NextJob | Backlog { .. } | Memory | Open)
+        !matches!(self, LockPending | ScriptsQueued | Backlog { .. } | MemoryLimited | Open)
     }
 }

@@ -52,13 +52,16 @@ impl Leading {
                 Transfer => group.hold_transfer(leader.holds_transfer()),
                 Chunks => self.propose_chunks(group, now, out),
                 Outcome => participant.propose_finish(leader, group, now, out),
-                Locked | Reshaping | Sealed | Prepared | Script => {}
+                Locked | Reshaping | Sealed | Prepared => {}
+                JobRunning => participant.make_room_for_lock(leader, group, now),
                 LockPending => {
                     if participant.propose_or_grant(leader, group, now, out) == Granted::Split {
                         split.propose(leader, group, now, out);
                     }
                 }
-                NextJob | Backlog { .. } | Memory | Open => leader.propose_writes(group, MayFollow, now, out),
+                ScriptsQueued | Backlog { .. } | MemoryLimited | Open => {
+                    leader.propose_writes(group, MayFollow, now, out)
+                }
             }
             // These two end with their own entries, so the queue can follow in the same round.
             if !matches!(gate, Chunks | Outcome) || self.gate(group) == gate {
@@ -136,8 +139,8 @@ mod tests {
         let mut rig = Rig::new();
         rig.write(1, "eval return(1) 0");
         let (mut leading, mut group) = (Leading::new(rig.group.term(), rig.leader), rig.group);
-        assert_eq!(propose(&mut leading, &mut group), (WriteGate::NextJob, 0));
+        assert_eq!(propose(&mut leading, &mut group), (WriteGate::ScriptsQueued, 0));
         assert!(leading.leader.command(&mut group, Default::default()));
-        assert_eq!(propose(&mut leading, &mut group), (WriteGate::Script, 0));
+        assert_eq!(propose(&mut leading, &mut group), (WriteGate::JobRunning, 0));
     }
 }

@@ -151,7 +151,7 @@ impl Replica {
         self.group.applied()
     }
 
-    /// Why its writes wait, if it leads.
+    /// What it may propose, if it leads.
     pub fn write_gate(&self) -> Option<WriteGate> {
         self.leading.as_ref().map(|leading| leading.gate(&self.group))
     }

@@ -9,7 +9,8 @@
 use super::merge::{self, Pair};
 use crate::cluster::table::MetaState;
 use crate::message::{Ticket, TxnStep};
-use crate::txn::{LOCK_TIMEOUT, Shards};
+use crate::timing::LOCK_TIMEOUT;
+use crate::txn::Shards;
 use crema_core::extras::splits::Merge;
 use crema_core::{LogClock, MonoTime, Now, ShardId, Slot, TxnId};
 use std::time::Duration;

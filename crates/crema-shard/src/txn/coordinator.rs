@@ -373,7 +373,6 @@ impl Coordinator {
         if let Phase::Deciding = attempt.phase
             && attempt.awaited.is_empty()
         {
-            debug_assert!(matches!(attempt.phase, Phase::Deciding), "only an applied decision commits");
             attempt.end(true, node);
             self.group_commit.committed(attempt.grouped, self.queued(node).unwrap_or(0), now.mono);
             self.patience = (self.patience / 2).max(LEAST_PATIENCE);

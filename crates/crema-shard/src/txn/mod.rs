@@ -15,7 +15,6 @@ pub(crate) mod outcomes;
 mod participant;
 mod remote_steps;
 
-pub(crate) use crate::timing::LOCK_TIMEOUT;
 pub(crate) use coordinators::Coordinators;
 pub use counts::TxnCounts;
 pub(crate) use decision::leads_transaction;

@@ -379,6 +379,14 @@ impl Participant {
         self.end_locks(leader, |_| true);
     }
 
+    /// Begins the eviction that the next lock needs.
+    pub(crate) fn make_room_for_lock(&self, leader: &mut Leader, group: &mut Group, now: Now) {
+        if let Some(request) = self.waiting.front() {
+            leader.want_room(request.room);
+            leader.make_room(group, now);
+        }
+    }
+
     /// Call this while only a pending lock holds the shard. Proposes the writes that may go first, and grants the next lock.
     #[inline]
     pub(crate) fn propose_or_grant(

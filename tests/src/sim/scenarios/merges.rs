@@ -20,7 +20,7 @@ pub(super) fn has_shards(world: &World, count: usize) -> bool {
 }
 
 fn is_paused(world: &World) -> bool {
-    let pauses = |gate: WriteGate| gate.pauses_all() && !matches!(gate, WriteGate::Transfer | WriteGate::Script);
+    let pauses = |gate: WriteGate| gate.pauses_all() && !matches!(gate, WriteGate::Transfer | WriteGate::JobRunning);
     world.alive().into_iter().any(|node| replica(world, node).and_then(Replica::write_gate).is_some_and(pauses))
 }
 
