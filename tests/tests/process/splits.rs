@@ -106,7 +106,8 @@ fn wait_for_shards(cluster: &Cluster, is_enough: impl Fn(usize) -> bool) {
 fn four_shards_become_sixteen_and_three_without_a_failed_request_although_a_node_is_killed() {
     for keeps in [Keeps::Memory, Keeps::Disk] {
         let _turn = turn_alone().unwrap();
-        let mut cluster = Cluster::ready_keeping(keeps, 3, 4, &[NO_DEADLINE]).unwrap();
+        // Without the report of its parent, the end of a node disconnects the subscribers.
+        let mut cluster = Cluster::ready_keeping(keeps, 3, 4, &[NO_DEADLINE, cluster::WITH_PARENT]).unwrap();
         let load = Load::start("split", &survivors(&cluster, 3), 16, PERIOD, MOST_BATCHES).unwrap();
         among_clients(&mut cluster, |cluster| {
             for (id, shard) in (4..).zip((0..4).chain(0..8)) {
