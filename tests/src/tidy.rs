@@ -276,6 +276,24 @@ fn each_form_of_import_can_close_a_circle() {
     }
 }
 
+/// A guard lives until the end of its statement. A second one waits behind a writer, which waits for the first.
+#[test]
+fn no_statement_takes_a_read_lock_twice() {
+    let repeats_lock = |statement: &[&str]| {
+        let is_lock = |call: &&[&str]| matches!(call, [_, ".", "borrow" | "borrow_and_update", "(", ")"]);
+        let mut locked = BTreeSet::new();
+        statement.windows(5).filter(is_lock).any(|call| !locked.insert(call[0].to_owned()))
+    };
+    assert!(repeats_lock(&tokens("let both = (cluster.borrow().a(), cluster.borrow().b())")));
+    // Only these crates have watch channels, and scripts have none.
+    let sources = ["crema-node", "crema-gossip"].into_iter().flat_map(sources);
+    for (file, text) in sources.filter(|(file, _)| !file.starts_with("script/")) {
+        for statement in tokens(&text).split(|word| [";", "fn"].contains(word)) {
+            assert!(!repeats_lock(statement), "{file}: {}", statement.join(" "));
+        }
+    }
+}
+
 #[test]
 fn no_retired_word_returns() {
     let list = include_str!("../retired-words.txt");

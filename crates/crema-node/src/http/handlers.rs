@@ -54,8 +54,11 @@ pub(crate) async fn servez(State(source): Source) -> Response {
 pub(crate) async fn stopz(State(source): Source, uri: Uri) -> Response {
     let waits = uri.query() == Some("wait");
     let needed = || {
-        let cluster = source.cluster();
-        let (overview, wishes) = (cluster.borrow().overview(), cluster.borrow().stop_wishes());
+        let (overview, wishes) = {
+            let cluster = source.cluster();
+            let cluster = cluster.borrow();
+            (cluster.overview(), cluster.stop_wishes())
+        };
         let reason = stopping::needed_among(overview, &wishes, waits, stopping::as_relay(&source.view()));
         let is_early = waits && !source.ask_to_stop(reason.is_some());
         reason.or_else(|| is_early.then(|| "this node reports its stop to the others first".to_owned()))
