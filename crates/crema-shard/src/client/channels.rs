@@ -9,6 +9,7 @@ use crate::message::{Answer, Control, Kind, NO_SHARD, NodeRequest, Offer, Ticket
 use crate::pubsub::inbox::Inbox;
 use crate::pubsub::sender::{Publisher, REPORT_TIME, Receiver, SILENT_AFTER, Sender};
 use crate::pubsub::silence::Silence;
+use crate::pubsub::succession::Succession;
 use crate::pubsub::{MAX_DELIVERIES_PER_POLL, PubSub};
 use bytes::Bytes;
 use crema_core::mutant::{Mutant, planted};
@@ -22,6 +23,7 @@ pub(super) struct Channels {
     pub(super) sender: Sender,
     inbox: Inbox,
     silence: Silence,
+    succession: Succession,
     /// They wait until the sender has room.
     waiting: VecDeque<(Publisher, Bytes)>,
 }
@@ -172,10 +174,19 @@ impl Channels {
                 cx.control(node, &Control::LagsBehindMessages);
             }
         }
-        if pubsub.subscribed() != [0; 3] {
+        let has_subscribers = pubsub.subscribed() != [0; 3];
+        if has_subscribers {
             others.iter().for_each(|other| cx.links.watch(other.node, now.mono));
         }
-        if self.silence.tick(&others, now.mono) {
+        let mut has_gap = self.silence.tick(&others, now.mono);
+        if let Some(state) = &cx.state {
+            self.succession.retain(|node| state.nodes.contains_key(&node));
+            for (&node, record) in state.nodes.iter().filter(|(node, _)| **node != cx.config.node) {
+                let reached = cx.links.peer(node).map(|peer| peer.process);
+                has_gap |= self.succession.has_gap((node, record), reached, has_subscribers);
+            }
+        }
+        if has_gap {
             pubsub.report_loss(None, &mut cx.out.deliveries);
         }
     }

@@ -39,6 +39,7 @@ mod redirects;
 pub(crate) mod sender;
 pub(crate) mod silence;
 mod subscriptions;
+pub(crate) mod succession;
 #[cfg(test)]
 mod tests;
 

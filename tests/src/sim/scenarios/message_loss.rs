@@ -193,6 +193,33 @@ fn a_sender_that_ends_just_after_it_has_gone_on_alone_causes_a_gap() {
     }
 }
 
+#[test]
+fn a_process_that_never_reaches_the_subscriber_causes_a_gap_when_its_node_returns() {
+    let [sender, receiver] = [NodeId(1), NodeId(2)];
+    for has_hidden_process in [false, true] {
+        let mut s = Scenario::with_options(Options { durable: 1_000, ..Options::default() }, |_| {});
+        let news = subscribe(&mut s, receiver, "news");
+        s.run(2_000);
+        let process = s.world.identity(sender);
+        s.world.kill(sender);
+        s.world.hear_end(receiver, sender, process);
+        s.run(1_000);
+        if has_hidden_process {
+            s.world.isolate(sender);
+            s.world.start(sender);
+            s.run(2_000);
+            let conn = s.world.connect();
+            let asked = publish(&mut s, sender, conn, "one");
+            assert!(replied(&s.answer(asked, 6_000)));
+            s.world.kill(sender);
+            s.world.heal_cuts();
+        }
+        s.world.start(sender);
+        s.run(5_000);
+        assert_eq!(received(&mut s, news), Vec::from_iter(has_hidden_process.then_some(MISSED)));
+    }
+}
+
 fn list_channels(s: &mut Scenario, node: NodeId) -> Reply {
     let conn = s.world.connect();
     let token = s.world.pubsub(node, conn, &NodeRequest::List { kind: Kind::Channel, pattern: None }, PATIENCE);
