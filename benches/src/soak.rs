@@ -9,7 +9,7 @@ use crate::load::Random;
 use crate::stats::{median, table, thousands};
 use crema_tests::process::ports::Use;
 use crema_tests::process::resp::{Client, Value, encode};
-use crema_tests::process::{Cluster, Context, Failure, Keeps, Result, Scratch, http};
+use crema_tests::process::{Cluster, Context, Failure, Keeps, Result, Scratch, WITH_PARENT, http};
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::io::Write as _;
@@ -157,14 +157,14 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     let (memory, eviction) = (format!("--max-memory={}", args.max_memory), format!("--eviction={}", args.eviction));
     let backups = Scratch::new()?;
     let backup_dir = format!("--backup-dir={}", backups.path().display());
-    let mut flags = vec![memory.as_str(), eviction.as_str(), &backup_dir, "--backup-keep=1"];
+    let mut flags = vec![memory.as_str(), eviction.as_str(), &backup_dir, "--backup-keep=1", WITH_PARENT];
     flags.extend(args.node_flags.iter().map(String::as_str));
     let keeps = if args.disk { Keeps::Disk } else { Keeps::Memory };
     let mut cluster = Cluster::ready_keeping(keeps, NODES, args.shards, &flags)?;
     let mut soak = Soak::new(args)?;
     std::thread::sleep(SETTLE);
     for node in 1..=NODES {
-        let status = status(cluster.process(node).pid()).context(format!("node {node} at the start"))?;
+        let status = status(cluster.process(node).node_pid()?).context(format!("node {node} at the start"))?;
         soak.nodes[node as usize - 1].base = status.resident;
     }
     let addrs: Vec<SocketAddr> = (1..=NODES).map(|node| cluster.addr(node, Use::Redis)).collect();
@@ -286,7 +286,7 @@ impl Soak {
             if let Some(status) = cluster.process(node).ended()? {
                 return Err(Failure::new(format!("node {node} ended: {status}")));
             }
-            let now = status(cluster.process(node).pid()).context(format!("node {node}"))?;
+            let now = status(cluster.process(node).node_pid()?).context(format!("node {node}"))?;
             let seen = &mut self.nodes[node as usize - 1];
             // `peak` counts since the start of the process. Only a new peak belongs to this phase.
             let high = if now.peak > seen.last.peak || now.peak < seen.last.resident { now.peak } else { now.resident };
