@@ -4,9 +4,9 @@ mod requests;
 
 pub use requests::{Destination, Requester, ShardRequest, ShardResult};
 
-use crate::client_memory::{Account, Grant, SharedBytes, Unread};
 use crate::input::{ClientRequest, ConnId, JobId, TaskId, Token};
 use crate::members::Member;
+use crate::memory::{Account, Reservation, SharedBytes, Unread};
 use crate::message::{Answer, Channel, Chunk, ChunkAck, Envelope, Kind, Ticket};
 use crate::operator::{RecoverResult, VoterResult};
 use crate::view::RoutingView;
@@ -105,13 +105,13 @@ pub struct Completion {
     /// The result.
     pub result: ClientResult,
     /// Memory reserved for the result. Keep it until the result is counted elsewhere.
-    pub grant: Option<Grant>,
+    pub reservation: Option<Reservation>,
 }
 
 impl Completion {
     /// Without reserved memory.
     pub fn of(request: &ClientRequest, result: ClientResult) -> Completion {
-        Completion { conn: request.conn, token: request.token, result, grant: None }
+        Completion { conn: request.conn, token: request.token, result, reservation: None }
     }
 }
 

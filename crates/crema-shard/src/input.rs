@@ -228,7 +228,7 @@ pub struct ClientRequest {
     /// Encoded operations, as the target says.
     pub ops: Bytes,
     /// Bytes of each shard's reply to a read that the client's account already counts. The gateway reserves memory for
-    /// larger replies, see [`crate::client_memory`].
+    /// larger replies, see [`crate::memory`].
     pub room: u32,
     /// No attempt starts after this time, within a tick. The result is then `NotApplied` or `Unknown`.
     pub deadline: MonoTime,

@@ -28,7 +28,6 @@
 mod attendance;
 mod backup;
 pub mod client;
-pub mod client_memory;
 pub mod cluster;
 pub mod compat;
 mod config;
@@ -44,6 +43,7 @@ pub mod leader;
 pub mod limits;
 pub mod links;
 pub mod members;
+pub mod memory;
 pub mod message;
 pub mod operator;
 pub mod pubsub;
@@ -61,7 +61,6 @@ mod txn;
 pub mod view;
 
 pub use attendance::default_min_replicas_to_write;
-pub use client_memory::{Account, ClientMemory, Grant, Unread};
 pub use cluster::table::{MetaState, NodeRecord, ShardPlacement};
 pub use config::{AutoVoters, HostConfig};
 pub use disk_room::{DiskRoom, DiskSpace};
@@ -76,6 +75,7 @@ pub use input::{
     Token, WaitSignal,
 };
 pub use leader::MemoryOptions;
+pub use memory::{Account, Ledger, Reservation, Unread};
 pub use message::{Channel, NodeAddrs, NodeRequest};
 pub use operator::{RecoverRequest, RecoverResult, VoterError, VoterRequest, VoterResult};
 pub use slot_map::SlotMap;

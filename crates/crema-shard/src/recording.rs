@@ -8,13 +8,13 @@
 //! decide when a large reply has room, and which keys are evicted. So a replay can differ there. The digests in
 //! [`Event::Effects`] show it.
 
-use crate::client_memory::ClientMemory;
 use crate::config::HostConfig;
 use crate::effect::{BackupEvent, CheckpointChange, ClientResult, Effects, LogWrite};
 use crate::group::durable::{DataInMemory, GroupRecord, Recovered, StoredData};
 use crate::group::{Machine, restore_machine};
 use crate::host::Host;
 use crate::input::{ConnId, Input};
+use crate::memory::Ledger;
 use crate::message::{entry_of, payload};
 use bytes::Bytes;
 use crema_core::log::snapshot::SnapshotStep;
@@ -154,7 +154,7 @@ impl Player {
             Event::Start(config, now) => {
                 self.host = Some(Host::recovered(*config, &mut self.stored, now)?);
             }
-            Event::ConnectionOpened(conn) => host?.connection_opened(conn, ClientMemory::new(u64::MAX).open()),
+            Event::ConnectionOpened(conn) => host?.connection_opened(conn, Ledger::new(u64::MAX).open()),
             Event::Input(now, input) => host?.handle(now, input.into_owned()),
             Event::Poll(now) => {
                 self.effects.clear();

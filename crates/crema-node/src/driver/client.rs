@@ -7,7 +7,7 @@ use crate::clock::NodeClock;
 use crate::driver::{Input, Inputs};
 use arc_swap::ArcSwap;
 use crema_core::MonoTime;
-use crema_shard::{ClientMemory, ClientRequest, ConnId, RoutingView, Token, WaitSignal};
+use crema_shard::{ClientRequest, ConnId, Ledger, RoutingView, Token, WaitSignal};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
@@ -105,14 +105,14 @@ pub struct Client {
     pub(super) inputs: Inputs,
     view: Arc<ArcSwap<RoutingView>>,
     next_conn: Arc<AtomicU64>,
-    memory: Arc<ClientMemory>,
+    memory: Arc<Ledger>,
     closed: Arc<ClosedConns>,
     clock: NodeClock,
 }
 
 impl Client {
     /// `memory` counts what the connections hold.
-    pub fn new(inputs: Inputs, view: Arc<ArcSwap<RoutingView>>, memory: Arc<ClientMemory>) -> Self {
+    pub fn new(inputs: Inputs, view: Arc<ArcSwap<RoutingView>>, memory: Arc<Ledger>) -> Self {
         let (next_conn, closed) = (Arc::new(AtomicU64::new(1)), Arc::default());
         Client { inputs, view, next_conn, memory, closed, clock: NodeClock::System }
     }
@@ -144,7 +144,7 @@ impl Client {
         self.view.load()
     }
     /// Counts the memory of all clients of this node.
-    pub fn memory(&self) -> &Arc<ClientMemory> {
+    pub fn memory(&self) -> &Arc<Ledger> {
         &self.memory
     }
     /// Sends one request on a connection of its own. `None` if the driver has stopped or hangs.

@@ -114,7 +114,7 @@ impl DriverHandle {
 impl DriverHandle {
     pub(crate) fn played(inputs: Inputs, view: RoutingView) -> DriverHandle {
         let view = Arc::new(arc_swap::ArcSwap::from_pointee(view));
-        let client = Client::new(inputs.clone(), view, crema_shard::ClientMemory::new(u64::MAX));
+        let client = Client::new(inputs.clone(), view, crema_shard::Ledger::new(u64::MAX));
         DriverHandle { inputs, client, stats: Arc::default(), task: Arc::default(), core: None }
     }
 }

@@ -30,8 +30,9 @@ use arc_swap::ArcSwap;
 use crema_core::{ClusterUuid, IdMap, Incarnation, MonoTime, NodeId, Now, ShardId};
 use crema_shard::shape::{Change, Objection};
 use crema_shard::{
-    Account, BackupEvent, BadFrame, Channel, ClientMemory, ClientResult, Completion, ConnId, Delivery, Effects, Grant,
-    HostStatus, Input as HostInput, Note, RecoverRequest, RecoverResult, RoutingView, Token, VoterRequest, VoterResult,
+    Account, BackupEvent, BadFrame, Channel, ClientResult, Completion, ConnId, Delivery, Effects, HostStatus,
+    Input as HostInput, Ledger, Note, RecoverRequest, RecoverResult, Reservation, RoutingView, Token, VoterRequest,
+    VoterResult,
 };
 use crossbeam::channel::{Receiver, Sender, TryRecvError};
 use std::collections::HashMap;
@@ -169,7 +170,7 @@ impl Driver {
         (sender, inputs): (Inputs, Receiver<Input>),
         storage: Option<Storage>,
         on_view: Option<ViewHook>,
-        (memory, new_engine, apply_threads): (Arc<ClientMemory>, NewEngine, usize),
+        (memory, new_engine, apply_threads): (Arc<Ledger>, NewEngine, usize),
     ) -> io::Result<(DriverHandle, DriverOutputs)> {
         let view = host.view();
         Self::start_with(
@@ -193,7 +194,7 @@ impl Driver {
         (sender, inputs): (Inputs, Receiver<Input>),
         storage: Option<Storage>,
         on_view: Option<ViewHook>,
-        (memory, new_engine, apply_threads): (Arc<ClientMemory>, NewEngine, usize),
+        (memory, new_engine, apply_threads): (Arc<Ledger>, NewEngine, usize),
     ) -> io::Result<(DriverHandle, DriverOutputs)> {
         let (events, event_receiver) = mpsc::channel(EVENT_QUEUE);
         let view = Arc::new(ArcSwap::new(view));
@@ -252,7 +253,7 @@ struct Conn {
     outbox: Arc<Outbox>,
     results: Vec<(Token, ClientResult)>,
     /// Memory reserved for these results.
-    grants: Vec<Grant>,
+    reservations: Vec<Reservation>,
     deliveries: Vec<Delivery>,
 }
 
@@ -467,8 +468,10 @@ impl<E: HostInterface> Loop<E> {
                     return;
                 }
                 self.host.connection_opened(conn, outbox.account().clone());
-                self.conns
-                    .insert(conn, Conn { outbox, results: Vec::new(), grants: Vec::new(), deliveries: Vec::new() });
+                self.conns.insert(
+                    conn,
+                    Conn { outbox, results: Vec::new(), reservations: Vec::new(), deliveries: Vec::new() },
+                );
                 self.stats.connections.store(self.conns.len() as u64, Ordering::Relaxed);
             }
             Input::Client(ClientInput::Requests(requests)) => {
@@ -763,7 +766,7 @@ impl<E: HostInterface> Loop<E> {
     }
 
     fn complete(&mut self, completion: Completion) {
-        let Completion { conn, token, result, grant } = completion;
+        let Completion { conn, token, result, reservation } = completion;
         let Some(open) = self.conns.get_mut(&conn) else {
             add(&self.stats.orphans, 1);
             return;
@@ -772,7 +775,7 @@ impl<E: HostInterface> Loop<E> {
             self.touched.push(conn);
         }
         open.results.push((token, result));
-        open.grants.extend(grant);
+        open.reservations.extend(reservation);
     }
 
     fn note(&mut self, note: Note) {
@@ -862,7 +865,7 @@ impl<E: HostInterface> Loop<E> {
         for conn in self.touched.drain(..) {
             if let Some(open) = self.conns.get_mut(&conn).filter(|open| !open.results.is_empty()) {
                 add(&self.stats.completions, open.results.len());
-                open.outbox.deliver_reserved(open.results.drain(..), &mut open.grants);
+                open.outbox.deliver_reserved(open.results.drain(..), &mut open.reservations);
                 open.results.shrink_to(KEPT_RESULTS);
             }
         }

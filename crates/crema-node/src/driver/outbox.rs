@@ -1,7 +1,7 @@
 //! What the driver has for one connection.
 
 use crema_core::MonoTime;
-use crema_shard::{Account, ClientResult, Delivery, Grant, Token, Unread};
+use crema_shard::{Account, ClientResult, Delivery, Reservation, Token, Unread};
 use futures_util::task::AtomicWaker;
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -28,7 +28,7 @@ pub struct Outbox {
 struct Done {
     results: Vec<(Token, ClientResult)>,
     /// Memory reserved for these results.
-    grants: Vec<Grant>,
+    reservations: Vec<Reservation>,
     messages: VecDeque<(Delivery, Unread)>,
     /// The last request that has begun to wait for a key.
     blocked: Option<Token>,
@@ -68,19 +68,23 @@ impl Outbox {
         self.deliver_reserved(results, &mut Vec::new());
     }
     /// The same, with the memory reserved for the results.
-    pub fn deliver_reserved(&self, results: impl IntoIterator<Item = (Token, ClientResult)>, grants: &mut Vec<Grant>) {
+    pub fn deliver_reserved(
+        &self,
+        results: impl IntoIterator<Item = (Token, ClientResult)>,
+        reservations: &mut Vec<Reservation>,
+    ) {
         {
             let mut done = self.done.lock().expect("no panic while held");
             done.results.extend(results);
-            done.grants.append(grants);
+            done.reservations.append(reservations);
         }
         self.wake();
     }
-    /// Moves all results into `into`, and returns whether it has any. `grants` has their reservations.
-    pub fn take(&self, into: &mut Vec<(Token, ClientResult)>, grants: &mut Vec<Grant>) -> bool {
+    /// Moves all results into `into`, and returns whether it has any. `reservations` has their reservations.
+    pub fn take(&self, into: &mut Vec<(Token, ClientResult)>, reservations: &mut Vec<Reservation>) -> bool {
         let mut done = self.done.lock().expect("no panic while held");
         into.append(&mut done.results);
-        grants.append(&mut done.grants);
+        reservations.append(&mut done.reservations);
         !into.is_empty()
     }
     /// Reports that the request waits for a key, and wakes the connection.

@@ -167,7 +167,7 @@ impl PeerControl for FakePeers {
 }
 
 fn done(conn: u64, token: u64) -> Completion {
-    Completion { conn: ConnId(conn), token: Token(token), result: ClientResult::Reply(Reply::Ok), grant: None }
+    Completion { conn: ConnId(conn), token: Token(token), result: ClientResult::Reply(Reply::Ok), reservation: None }
 }
 
 fn stamped_hint() -> Input {
@@ -242,8 +242,8 @@ impl Rig {
     }
 }
 
-fn memory() -> Arc<ClientMemory> {
-    ClientMemory::new(1 << 30)
+fn memory() -> Arc<Ledger> {
+    Ledger::new(1 << 30)
 }
 
 fn engine() -> NewEngine {
@@ -497,15 +497,15 @@ async fn reserved_memory_is_released_when_the_connection_drops_the_grant() {
     let conn = client.open().await.unwrap();
     rig.settle().await;
     conn.outbox().account().set_held(0);
-    let grant = conn.outbox().account().reserve(1 << 20);
-    let done = Completion { grant, ..done(conn.id().0, 1) };
+    let reservation = conn.outbox().account().reserve(1 << 20);
+    let done = Completion { reservation, ..done(conn.id().0, 1) };
     rig.fake.lock().after.push(("gone", effects(|e| e.completions.push(done))));
     rig.handle.send(Input::NodeGone(NodeId(4))).await.unwrap();
     timeout(PATIENCE, conn.outbox().ready()).await.unwrap();
-    let mut grants = Vec::new();
-    assert!(conn.outbox().take(&mut Vec::new(), &mut grants));
+    let mut reservations = Vec::new();
+    assert!(conn.outbox().take(&mut Vec::new(), &mut reservations));
     assert_eq!(client.memory().used(), 1 << 20);
-    grants.clear();
+    reservations.clear();
     assert_eq!(client.memory().used(), 0);
 }
 

@@ -5,7 +5,7 @@ use super::client::{Value, field};
 use super::cluster::Cluster;
 use crate::resident::CLIENT_PARTS;
 use crema_core::limits::{MAX_KEY_BYTES, MAX_REQUEST_BYTES};
-use crema_shard::ClientMemory;
+use crema_shard::Ledger;
 
 /// For the words of RESTORE around a payload.
 const COMMAND_BYTES: usize = MAX_KEY_BYTES + 128;
@@ -32,8 +32,8 @@ impl Memory {
         let data_field =
             if field(&info, "used_memory_dataset").is_some() { "used_memory_dataset" } else { "used_memory" };
         let (most_bytes, used_bytes) = (memory / 4 * 3, number(data_field).unwrap_or(0));
-        let request_bytes = ClientMemory::new(for_clients).max_request_bytes();
-        let when_full = ClientMemory::new(memory / CLIENT_PARTS).max_request_bytes();
+        let request_bytes = Ledger::new(for_clients).max_request_bytes();
+        let when_full = Ledger::new(memory / CLIENT_PARTS).max_request_bytes();
         let whole_bytes = request_bytes.min(when_full) - COMMAND_BYTES;
         Ok(Memory { most_bytes, used_bytes, request_bytes, whole_bytes })
     }

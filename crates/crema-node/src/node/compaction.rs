@@ -45,7 +45,7 @@ struct Measure {
 impl Measure {
     fn now(client: &Client, front: &FrontConfig) -> Option<Measure> {
         let data = client.view().data_bytes();
-        let others = front.client_memory.used() + front.lua_bytes.load(Relaxed) as u64 + BASE;
+        let others = front.ledger.used() + front.lua_bytes.load(Relaxed) as u64 + BASE;
         Measure::of(data, others, front.node_memory())
     }
 

@@ -168,7 +168,7 @@ mod tests {
     #[test]
     fn a_full_node_can_return_what_an_empty_one_takes() {
         for limit in [16 << 20, 64 << 20, 128 << 20, LIMIT, 1 << 30, 6 << 30, 1 << 40] {
-            let with = |resident| crema_shard::ClientMemory::new(for_clients(limit, resident, 0));
+            let with = |resident| crema_shard::Ledger::new(for_clients(limit, resident, 0));
             assert!(with(limit + BASE).max_reply_bytes() > with(0).max_request_bytes() as u64, "{limit}");
         }
     }

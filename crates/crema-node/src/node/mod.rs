@@ -59,7 +59,7 @@ use crema_gossip::events::EventHub;
 use crema_gossip::secure::Security;
 use crema_gossip::secure::clients::OwnCertificate;
 use crema_gossip::{EventReceiver, GossipConfig, GossipError, KeyRing, Member};
-use crema_shard::{ClientMemory, HostConfig, NodeAddrs, RecoverResult, Timing, VoterResult};
+use crema_shard::{HostConfig, Ledger, NodeAddrs, RecoverResult, Timing, VoterResult};
 use std::collections::BTreeMap;
 use std::fmt;
 use std::net::SocketAddr;

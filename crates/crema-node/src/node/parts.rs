@@ -73,12 +73,7 @@ pub(super) fn view_hook(
     })
 }
 
-pub(super) fn front_config(
-    config: &NodeConfig,
-    tls: ClientTls,
-    clients: Arc<ClientMemory>,
-    random: u64,
-) -> FrontConfig {
+pub(super) fn front_config(config: &NodeConfig, tls: ClientTls, clients: Arc<Ledger>, random: u64) -> FrontConfig {
     let mut front = FrontConfig::new(config.node_id, config.cluster.clone());
     front.tls = tls;
     front.run_id = hex(&crate::resp::shared::scripts::sha1(&random.to_le_bytes()));
@@ -101,7 +96,7 @@ pub(super) fn front_config(
     front.deadline = config.request_deadline;
     front.limit_clients(config.max_clients, config.bind.serves_redis());
     front.memory = config.memory;
-    front.client_memory = clients;
+    front.ledger = clients;
     front.durable = config.data_dir.is_some();
     front.min_replicas_to_write = config.min_replicas_to_write;
     let (owner, keep) = ((config.cluster.as_str(), config.node_id), config.backup_keep);

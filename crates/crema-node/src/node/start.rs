@@ -226,7 +226,7 @@ impl Core {
             None => (None, stored.state_dir.map(|dir| Arc::new(Mutex::new(dir)))),
         };
         let log_stats = storage.as_ref().and_then(Storage::log_stats);
-        let clients = ClientMemory::new(match config.memory.max_memory {
+        let clients = Ledger::new(match config.memory.max_memory {
             0 => memory::for_clients_unlimited(),
             limit => memory::for_clients(limit, resident::counted().unwrap_or(limit), 0),
         });

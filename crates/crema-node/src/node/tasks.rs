@@ -263,7 +263,7 @@ pub(super) async fn follow_shared(front: Arc<FrontConfig>) {
 
 /// Runs [`follow_resident`] with the present limit.
 pub(super) async fn follow_memory(driver: Option<DriverHandle>, front: Arc<FrontConfig>) {
-    let (mut changed, clients) = (front.live.changed.subscribe(), &front.client_memory);
+    let (mut changed, clients) = (front.live.changed.subscribe(), &front.ledger);
     let mut has_changed = false;
     loop {
         let limit = front.node_memory();
@@ -293,7 +293,7 @@ pub(super) async fn follow_memory(driver: Option<DriverHandle>, front: Arc<Front
 
 /// Limits the memory for clients and, with a `driver`, for data: see [`Pressure`].
 async fn follow_resident(driver: Option<DriverHandle>, front: &FrontConfig, limit: u64, mut pressure: Pressure) {
-    let clients = &front.client_memory;
+    let clients = &front.ledger;
     let (mut sent, mut is_first) = (WHOLE_SHARE, true);
     loop {
         if !std::mem::take(&mut is_first) {

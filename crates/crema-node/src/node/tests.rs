@@ -80,7 +80,7 @@ fn the_sentinel_port_counts_as_a_port_for_redis_clients() {
     let bind = BindAddrs { redis: None, redis_cluster: None, sentinel, ..joining().bind };
     let config = NodeConfig { bind, max_clients: usize::MAX, ..joining() };
     assert!(Certificates::new(&config).unwrap().hosts.contains(&"127.0.0.9".to_owned()));
-    let front = front_config(&config, ClientTls::default(), ClientMemory::new(0), 0);
+    let front = front_config(&config, ClientTls::default(), Ledger::new(0), 0);
     assert!(front.max_clients.into_inner() < OpenFileBudget::now().limit);
 }
 

@@ -142,7 +142,7 @@ impl Lane {
         let outbox = conn.outbox();
         let mut sweep = tokio::time::interval(Duration::from_secs(1));
         sweep.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        let (mut done, mut ready, mut grants) = (Vec::new(), Vec::new(), Vec::new());
+        let (mut done, mut ready, mut reservations) = (Vec::new(), Vec::new(), Vec::new());
         loop {
             tokio::select! {
                 // A fixed order, so that a simulation can be repeated. The rarest event comes first.
@@ -155,7 +155,7 @@ impl Lane {
                 () = self.wake.notified() => {}
                 () = outbox.ready() => {}
             }
-            outbox.take(&mut done, &mut grants);
+            outbox.take(&mut done, &mut reservations);
             {
                 let mut state = self.lock();
                 let answered =
@@ -167,7 +167,7 @@ impl Lane {
                 let _ = waiting.answer.send(result);
             }
             // The results no longer count as memory of this lane.
-            grants.clear();
+            reservations.clear();
             let queue = {
                 let mut state = self.lock();
                 outbox.account().set_held(1024 * state.waiting.units as u64);

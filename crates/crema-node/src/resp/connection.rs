@@ -48,7 +48,7 @@ use crate::users::Account;
 use blocked::{Blocked, READ_AHEAD_BYTES};
 use crema_core::MonoTime;
 use crema_shard::client::request::{LARGE_VALUE, Sequencer};
-use crema_shard::{ClientResult, Grant, Token};
+use crema_shard::{ClientResult, Reservation, Token};
 use input::{HEAVY_BYTES, Input, MIN_READ};
 use large_request::LargeRequest;
 use output::Output;
@@ -97,7 +97,7 @@ struct Connection {
     upkeep: Upkeep,
     results: Vec<(Token, ClientResult)>,
     /// Memory reserved for results, until `count` includes them.
-    grants: Vec<Grant>,
+    reservations: Vec<Reservation>,
     /// Memory of the TLS session.
     tls_bytes: usize,
     /// Plans nothing until all open commands are answered.
@@ -191,7 +191,7 @@ impl Connection {
             large: None,
             upkeep: Upkeep::default(),
             results: Vec::new(),
-            grants: Vec::new(),
+            reservations: Vec::new(),
             tls_bytes: 0,
             barrier: false,
             messages_wait: false,

@@ -294,14 +294,14 @@ fn read_here(ctx: &Context<'_>, state: &mut ClientState, row: &Row, op: &Op<'_>,
     let seen = seen.filter(|_| may_read)?;
     let (from, proto) = (out.len(), state.proto);
     // Copied only once, into the output, and removed if the read does not count.
-    let (mut grant, mut fits) = (None, true);
+    let (mut reservation, mut fits) = (None, true);
     let mut read = Counts { leased: 1, ..Counts::default() };
     let found = published.look(op, ctx.clock, |reply| {
         if let Ok(ReplyRef::Bulk(value)) = reply
             && value.len() >= LARGE_VALUE
         {
-            grant = state.info.account.reserve(value.len() as u64);
-            fits = grant.is_some();
+            reservation = state.info.account.reserve(value.len() as u64);
+            fits = reservation.is_some();
         }
         match reply {
             Ok(ReplyRef::Bulk(_)) => read.hits = 1,
@@ -319,7 +319,7 @@ fn read_here(ctx: &Context<'_>, state: &mut ClientState, row: &Row, op: &Op<'_>,
     let counts = fits && found.is_some_and(|found| published.finish(seen, found.expire_at, (ctx.clock)()));
     if counts {
         state.read += read;
-        state.grants.extend(grant);
+        state.reservations.extend(reservation);
     } else {
         out.truncate(from);
     }
@@ -348,7 +348,7 @@ fn read_together(
     let replies = together::read(&reads.collect::<Option<Vec<_>>>()?, ctx.clock)?;
     let bytes: usize = replies.iter().map(Reply::size).sum();
     if bytes >= LARGE_VALUE {
-        state.grants.push(state.info.account.reserve(bytes as u64)?);
+        state.reservations.push(state.info.account.reserve(bytes as u64)?);
     }
     if format::combine(out, state.proto, &replies, row.format, row.name) {
         replies.iter().for_each(|reply| format::reply(out, state.proto, reply, Format::Plain, row.name));

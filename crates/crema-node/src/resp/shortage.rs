@@ -9,8 +9,8 @@
 
 use crate::net::log_limit::LogLimit;
 use crate::resp::shared::{ClientInfo, FrontConfig};
-use crema_shard::client_memory::SMALL_CLIENT_BYTES;
-use crema_shard::{Account, ClientMemory};
+use crema_shard::memory::SMALL_CLIENT_BYTES;
+use crema_shard::{Account, Ledger};
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -40,7 +40,7 @@ const EXEMPT_FOR: Duration = Duration::from_millis(250);
 const WRITES_FOR: Duration = Duration::from_secs(2);
 
 /// Whether a client with so many bytes is never disconnected for a node that is only slow. So it must not wait to read ahead.
-pub(crate) fn is_modest(bytes: u64, memory: &ClientMemory) -> bool {
+pub(crate) fn is_modest(bytes: u64, memory: &Ledger) -> bool {
     bytes < 4 * SMALL_CLIENT_BYTES && !memory.is_over()
 }
 
@@ -148,7 +148,7 @@ struct Relief {
 }
 
 impl Relief {
-    fn new(memory: &ClientMemory) -> Relief {
+    fn new(memory: &Ledger) -> Relief {
         Relief {
             held: HashMap::new(),
             leaving: HashSet::new(),
@@ -162,7 +162,7 @@ impl Relief {
         }
     }
 
-    fn is_calm(&self, memory: &ClientMemory) -> bool {
+    fn is_calm(&self, memory: &Ledger) -> bool {
         // A large reply may find no room long before memory is short.
         !memory.is_short() && self.wait.is_none() && self.refused == memory.refused()
     }
@@ -186,13 +186,13 @@ impl Relief {
 
     /// Whether a gathered reply cannot be completed beside so many `buffered` bytes. Reservations are then no fault of
     /// their clients, and no excuse for the others.
-    fn do_buffers_block_a_reply(&self, now: Instant, memory: &ClientMemory, buffered: u64) -> bool {
+    fn do_buffers_block_a_reply(&self, now: Instant, memory: &Ledger, buffered: u64) -> bool {
         buffered > memory.limit() / BLOCKING_PARTS && self.do_replies_wait(now) && memory.has_refused_part()
     }
 
     /// Restarts a wait for which no client is at fault. None can read a `reserved` reply before the shards have sent it.
     /// And many similar clients that finish their `turns` are only slow.
-    fn excuse(&mut self, now: Instant, memory: &ClientMemory, reserved: u64, turns: u64) {
+    fn excuse(&mut self, now: Instant, memory: &Ledger, reserved: u64, turns: u64) {
         let largest = self.held.values().copied().max().unwrap_or(0);
         let are_slow = turns > 0 && largest < memory.limit() / EXCESS_PARTS || is_modest(largest, memory);
         if reserved > memory.limit() / 2 || are_slow && !self.do_replies_wait(now) {
@@ -201,7 +201,7 @@ impl Relief {
     }
 
     /// Checks `clients` (ids and bytes) and returns those to disconnect.
-    fn look(&mut self, now: Instant, memory: &ClientMemory, waiting: u64, clients: &[(u64, u64)]) -> Vec<u64> {
+    fn look(&mut self, now: Instant, memory: &Ledger, waiting: u64, clients: &[(u64, u64)]) -> Vec<u64> {
         let held: HashMap<u64, u64> = clients.iter().copied().collect();
         let bytes_now = |id: &u64| held.get(id).copied().unwrap_or(0);
         // Memory of disconnected clients is no progress of the others.
@@ -251,7 +251,7 @@ impl Relief {
         gone
     }
 
-    fn rest(&mut self, memory: &ClientMemory) {
+    fn rest(&mut self, memory: &Ledger) {
         if !self.held.is_empty() {
             *self = Relief::new(memory);
         }
@@ -260,7 +260,7 @@ impl Relief {
 
 /// Disconnects clients while memory does not suffice for all. Runs as long as the node.
 pub(crate) async fn relieve(front: Arc<FrontConfig>) {
-    let memory = front.client_memory.clone();
+    let memory = front.ledger.clone();
     let (mut relief, log) = (Relief::new(&memory), LogLimit::default());
     loop {
         if relief.is_calm(&memory) && front.waiting.count.load(Ordering::Relaxed) == 0 {
@@ -299,7 +299,7 @@ fn disconnect(front: &FrontConfig, client: &ClientInfo, log: &LogLimit) {
     client.disconnect();
     front.stats.clients_evicted.fetch_add(1, Ordering::Relaxed);
     if let Some(left_out) = log.allow() {
-        let (used, limit) = (front.client_memory.used(), front.client_memory.limit());
+        let (used, limit) = (front.ledger.used(), front.ledger.limit());
         let name = String::from_utf8_lossy(&client.name()).into_owned();
         tracing::warn!(
             addr = %client.peer, name, bytes, used, limit, left_out,
@@ -317,7 +317,7 @@ mod tests {
 
     #[test]
     fn clients_beyond_the_limit_go_until_the_rest_fits() {
-        let memory = ClientMemory::new(100 * MB);
+        let memory = Ledger::new(100 * MB);
         let accounts: Vec<_> = [10, 50, 30, 40].map(|mb| (memory.open(), mb * MB)).into();
         accounts.iter().for_each(|(account, bytes)| account.set_held(*bytes));
         let clients: Vec<(u64, u64)> = (1..).zip(accounts.iter().map(|(_, bytes)| *bytes)).collect();
@@ -336,7 +336,7 @@ mod tests {
 
     #[test]
     fn one_request_or_reply_may_exceed_the_limit_until_others_wait() {
-        let (memory, start) = (ClientMemory::new(100 * MB), Instant::now());
+        let (memory, start) = (Ledger::new(100 * MB), Instant::now());
         let gone = |waiting, bytes| {
             let mut relief = Relief::new(&memory);
             let looks =
@@ -349,7 +349,7 @@ mod tests {
 
     #[test]
     fn clients_that_read_are_kept_after_the_limit_fell() {
-        let memory = ClientMemory::new(100 * MB);
+        let memory = Ledger::new(100 * MB);
         let mut relief = Relief::new(&memory);
         let start = Instant::now();
         for look in 0..150u64 {
@@ -368,7 +368,7 @@ mod tests {
 
     #[test]
     fn the_largest_client_is_disconnected_if_others_wait_too_long() {
-        let memory = ClientMemory::new(100 * MB);
+        let memory = Ledger::new(100 * MB);
         let (large, small) = (memory.open(), memory.open());
         large.set_held(60 * MB);
         small.set_held(30 * MB);
@@ -393,7 +393,7 @@ mod tests {
 
     #[test]
     fn one_client_at_a_time_finishes_a_large_request() {
-        let memory = ClientMemory::new(8 * MB);
+        let memory = Ledger::new(8 * MB);
         let front = Arc::new(FrontConfig::new(NodeId(1), "test"));
         let accounts = [memory.open(), memory.open()];
         accounts.iter().for_each(|account| account.set_held(4 * MB));
@@ -414,7 +414,7 @@ mod tests {
 
     #[test]
     fn large_requests_take_turns_from_their_first_bytes_to_their_reply() {
-        let memory = ClientMemory::new(8 * MB);
+        let memory = Ledger::new(8 * MB);
         let front = Arc::new(FrontConfig::new(NodeId(1), "test"));
         let (account, mut clients) = (memory.open(), [1, 2, 3].map(|id| Permission::new(front.clone(), id)));
         let mut may = |i: usize| clients[i].ask(&account, 8 * MB, Stage::Receiving);
@@ -433,7 +433,7 @@ mod tests {
 
     #[test]
     fn an_exempt_client_that_stops_in_a_request_loses_its_exemption() {
-        let memory = ClientMemory::new(8 * MB);
+        let memory = Ledger::new(8 * MB);
         let front = Arc::new(FrontConfig::new(NodeId(1), "test"));
         let accounts = [memory.open(), memory.open()];
         accounts.iter().for_each(|account| account.set_held(4 * MB));
@@ -450,7 +450,7 @@ mod tests {
 
     #[test]
     fn a_large_reply_without_room_is_noticed_before_memory_is_short() {
-        let memory = ClientMemory::new(100 * MB);
+        let memory = Ledger::new(100 * MB);
         let [idle, asks] = [(); 2].map(|()| memory.open());
         idle.set_held(70 * MB);
         let mut relief = Relief::new(&memory);
@@ -470,7 +470,7 @@ mod tests {
     #[test]
     fn small_clients_stay_while_a_slow_node_is_within_its_limit() {
         for (bytes, count, stay) in [(80_000, 40, true), (80_000, 110, false), (MB, 3, false)] {
-            let (memory, began) = (ClientMemory::new(8 * MB), Instant::now());
+            let (memory, began) = (Ledger::new(8 * MB), Instant::now());
             let (all, clients) = (memory.open(), Vec::from_iter((1..=count).map(|id| (id, bytes))));
             all.set_held(count * bytes);
             let mut relief = Relief::new(&memory);

@@ -4,7 +4,7 @@ use crate::resident::{CLAIMS, SCRIPT_COPIES};
 use crema_core::command::{Cmd, Row, table};
 use crema_core::limits::{MAX_ARGUMENTS, MAX_REQUEST_BYTES, MAX_VALUE_BYTES, PLAIN_REQUEST_BYTES, PLAIN_VALUE_BYTES};
 use crema_core::version::LARGE_VERSION;
-use crema_shard::ClientMemory;
+use crema_shard::Ledger;
 
 const OOM: &str = "OOM command not allowed when used memory > 'maxmemory'.";
 /// Before cluster version 13, and with little memory.
@@ -101,7 +101,7 @@ impl SizeLimits {
         unclaimed_bytes: PLAIN_REQUEST_BYTES,
     };
 
-    pub(crate) fn of(cluster_version: u32, memory: &ClientMemory) -> SizeLimits {
+    pub(crate) fn of(cluster_version: u32, memory: &Ledger) -> SizeLimits {
         // A node that does not know its cluster holds the command. Its parser checks the values later.
         if (1..LARGE_VERSION).contains(&cluster_version) {
             return SizeLimits::PLAIN;

@@ -18,7 +18,7 @@ use crema_core::{
 use crema_shard::client::request::{Arrival, Dispatcher, Planned, Routed, Rule, Sequencer};
 use crema_shard::pubsub::{At, PubSub};
 use crema_shard::{
-    ClientMemory, ClientRequest, ClientResult, Completion, ConnId, NodeAddrs, NodeRoute, RoutingView, ShardRequest,
+    ClientRequest, ClientResult, Completion, ConnId, Ledger, NodeAddrs, NodeRoute, RoutingView, ShardRequest,
     ShardRoute, Token,
 };
 use std::collections::{BTreeMap, HashMap};
@@ -97,13 +97,8 @@ impl Planner {
     pub(crate) fn new(kind: ListenerKind, view: RoutingView) -> Planner {
         let front = FrontConfig::new(NodeId(1), "test");
         let (peer, local) = ("192.0.2.1:5000".parse().unwrap(), "192.0.2.9:6379".parse().unwrap());
-        let info = Arc::new(ClientInfo::new(
-            (1, crema_shard::ConnId(1)),
-            peer,
-            local,
-            MonoTime(0),
-            front.client_memory.open(),
-        ));
+        let info =
+            Arc::new(ClientInfo::new((1, crema_shard::ConnId(1)), peer, local, MonoTime(0), front.ledger.open()));
         let state = ClientState::new(info, &front);
         let sequencer = Sequencer::new(crema_shard::ConnId(1), front.deadline);
         Planner { kind, view, front, state, patient: true, sequencer, clock: || MonoTime(0) }
@@ -325,7 +320,7 @@ impl FakeDriver {
 
     fn start(mut view: RoutingView, script: Script, leased: bool) -> FakeDriver {
         let (sender, receiver) = input_channel();
-        let memory = ClientMemory::new(u64::MAX);
+        let memory = Ledger::new(u64::MAX);
         let arcs: Vec<SlotRange> = match view.shards.is_empty() {
             true => three_shards().shards.iter().map(|s| s.range).collect(),
             false => view.shards.iter().map(|s| s.range).collect(),
@@ -429,7 +424,7 @@ fn conn_of(request: &ShardRequest) -> ConnId {
 }
 
 fn completion(request: &ShardRequest, result: ClientResult) -> Completion {
-    Completion { conn: conn_of(request), token: request.token, result, grant: None }
+    Completion { conn: conn_of(request), token: request.token, result, reservation: None }
 }
 
 /// The shard that gets it.

@@ -120,8 +120,8 @@ async fn answer(driver: &Client, request: Bytes) -> Option<Reply> {
     let conn = driver.open().await.ok()?;
     let request = Request::to_nodes(request).of(conn.id(), Token(0), 0, clock::mono().after(PATIENCE));
     driver.submit(vec![request]).await.ok()?;
-    let (mut results, mut grants) = (Vec::new(), Vec::new());
-    while !conn.outbox().take(&mut results, &mut grants) {
+    let (mut results, mut reservations) = (Vec::new(), Vec::new());
+    while !conn.outbox().take(&mut results, &mut reservations) {
         conn.outbox().ready().await;
     }
     if let (_, ClientResult::Reply(reply)) = results.pop()? { Some(reply) } else { None }

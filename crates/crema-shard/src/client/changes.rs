@@ -114,7 +114,12 @@ impl Changes {
                     });
                 }
                 Next::End(result) => {
-                    cx.out.completions.push(Completion { conn: open.conn, token: open.token, result, grant: None });
+                    cx.out.completions.push(Completion {
+                        conn: open.conn,
+                        token: open.token,
+                        result,
+                        reservation: None,
+                    });
                     return false;
                 }
             }

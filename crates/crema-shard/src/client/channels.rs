@@ -124,7 +124,7 @@ impl Channels {
             match publisher {
                 Publisher::Client(conn, token, _) => {
                     let result = ClientResult::Reply(Reply::Int(subscribers));
-                    cx.out.completions.push(Completion { conn, token, result, grant: None });
+                    cx.out.completions.push(Completion { conn, token, result, reservation: None });
                 }
                 Publisher::Gone(_) => {}
                 Publisher::Leader(message) => {
@@ -141,7 +141,7 @@ impl Channels {
         self.waiting.retain(|(publisher, request)| match *publisher {
             Publisher::Client(conn, token, deadline) if deadline <= now.mono => {
                 let result = ClientResult::NotApplied(Refusal::Busy(NO_SHARD));
-                cx.out.completions.push(Completion { conn, token, result, grant: None });
+                cx.out.completions.push(Completion { conn, token, result, reservation: None });
                 false
             }
             Publisher::Gone(deadline) if deadline <= now.mono => {
@@ -162,7 +162,7 @@ impl Channels {
         let nodes = Vec::from_iter(all_nodes(cx));
         for publisher in self.sender.tick(&nodes, |node| cx.links.is_busy(node), now.mono) {
             if let Publisher::Client(conn, token, _) = publisher {
-                cx.out.completions.push(Completion { conn, token, result: ClientResult::Unknown, grant: None });
+                cx.out.completions.push(Completion { conn, token, result: ClientResult::Unknown, reservation: None });
             }
         }
         self.inbox.tick(|node| nodes.iter().any(|receiver| receiver.node == node), now.mono);

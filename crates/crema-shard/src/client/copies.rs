@@ -202,7 +202,7 @@ impl CopyWaits {
     fn finish(&mut self, cx: &mut Context, conn: ConnId, error: Option<ClientResult>) {
         let Some(wait) = self.forget(conn) else { return };
         let result = error.unwrap_or_else(|| ClientResult::Reply(wait.reply()));
-        cx.out.completions.push(Completion { conn, token: wait.token, result, grant: None });
+        cx.out.completions.push(Completion { conn, token: wait.token, result, reservation: None });
     }
 
     /// A recovery has re-created the shard, perhaps without the awaited writes.

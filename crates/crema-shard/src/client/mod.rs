@@ -20,11 +20,11 @@ pub mod request;
 mod routes;
 pub(crate) mod upload_reports;
 
-use crate::client_memory::Account;
 use crate::context::Context;
 use crate::effect::{ClientResult, Completion, Destination, Refusal, Requester, ShardRequest, ShardResult};
 use crate::input::{ClientRequest, ConnId, ReadLevel, Target, Token, WaitSignal};
 use crate::links::link::Room;
+use crate::memory::Account;
 use crate::message::{Answer, NodeRequest, Request, RequestBody};
 use crate::slot_map::SlotMap;
 use crema_core::limits::{PLAIN_OPS, PLAIN_VALUE_BYTES};

@@ -1,8 +1,8 @@
 //! Requests on their way from a node to one shard, and their results.
 
-use crate::client_memory::Grant;
 use crate::effect::{ClientResult, Completion};
 use crate::input::{ClientRequest, ConnId, ReadLevel, Token};
+use crate::memory::Reservation;
 use bytes::Bytes;
 use crema_core::{MonoTime, ShardId};
 use std::hash::{Hash, Hasher};
@@ -147,15 +147,15 @@ pub struct ShardResult {
     pub token: Token,
     /// The result.
     pub result: ClientResult,
-    /// See [`Completion::grant`].
-    pub grant: Option<Grant>,
+    /// See [`Completion::reservation`].
+    pub reservation: Option<Reservation>,
 }
 
 impl ShardResult {
     /// Without reserved memory.
     #[inline]
     pub fn new((requester, token): (Requester, Token), result: ClientResult) -> ShardResult {
-        ShardResult { requester, token, result, grant: None }
+        ShardResult { requester, token, result, reservation: None }
     }
 
     /// See [`ShardRequest::id`].
@@ -167,7 +167,7 @@ impl ShardResult {
     /// `None` unless it is for a client.
     #[inline]
     pub fn into_completion(self) -> Option<Completion> {
-        let ShardResult { requester, token, result, grant } = self;
-        Some(Completion { conn: requester.client()?, token, result, grant })
+        let ShardResult { requester, token, result, reservation } = self;
+        Some(Completion { conn: requester.client()?, token, result, reservation })
     }
 }

@@ -26,7 +26,6 @@ pub use view::{DiskStatus, HostStatus, OwnReplica, ShardStatus};
 
 use crate::backup::Backups;
 use crate::client::Clients;
-use crate::client_memory::Account;
 use crate::cluster::table::MetaState;
 use crate::config::HostConfig;
 use crate::context::Context;
@@ -36,6 +35,7 @@ use crate::effect::{BadFrame, Note};
 use crate::group::durable::StoredData;
 use crate::input::{ClientRequest, ConnId, Input, TaskId};
 use crate::limits::WHOLE_SHARE;
+use crate::memory::Account;
 use crate::message::{Answer, Control, Ticket};
 use crate::replica::Replica;
 use crate::replicas::Replicas;

@@ -13,9 +13,9 @@
 //! | `redirects` | Takes invalidations to the clients of other nodes. |
 //! | `cluster_clients` | Ends their subscriptions when a slot leaves. |
 
-use crate::client_memory::Account;
 use crate::effect::{ClientResult, Completion, Content, Delivery, Effects, ShardRequest, ShardResult};
 use crate::input::{ClientRequest, ConnId};
+use crate::memory::Account;
 use crate::message::shared::Shared;
 use crate::message::{Call, InterestStep, Kind, NO_SUCH_REDIRECT, NodeRequest, REDIRECT_TO_OTHER_USER, Redirect};
 use crate::timing::Timing;

@@ -7,10 +7,10 @@
 //! Nodes whose heartbeats are missed are left out. If any other node does not answer, the reply is an error.
 
 use super::bulk;
-use crate::client_memory::Account;
 use crate::effect::{ClientResult, Completion};
 use crate::input::{ClientRequest, ConnId};
 use crate::links::link::Room;
+use crate::memory::Account;
 use crate::message::{Answer, Call, NodeRequest, Request};
 use bytes::Bytes;
 use crema_core::{MonoTime, NodeId, OpError, Outcome, Reply};
@@ -299,17 +299,17 @@ impl Questions {
             return;
         }
         let Some(Open { asker, request, found, missing, is_incomplete, .. }) = self.open.remove(&id) else { return };
-        let (mut reply, mut grant) = (found.reply(&request, is_incomplete || !missing.is_empty()), None);
+        let (mut reply, mut reservation) = (found.reply(&request, is_incomplete || !missing.is_empty()), None);
         let Asker::Client(ClientRequest { conn, token, .. }, account) = asker else {
             return self.replies.push((asker, reply));
         };
         if let Some(account) = account.filter(|_| reply.size() > SMALL_REPLY_BYTES) {
-            grant = account.reserve(reply.size() as u64);
-            if grant.is_none() {
+            reservation = account.reserve(reply.size() as u64);
+            if reservation.is_none() {
                 reply = Reply::Error(OpError::ReplyTooLarge);
             }
         }
-        done.push(Completion { conn, token, result: ClientResult::Reply(reply), grant });
+        done.push(Completion { conn, token, result: ClientResult::Reply(reply), reservation });
     }
 
     pub(super) fn take_replies(&mut self) -> Vec<(Asker, Reply)> {

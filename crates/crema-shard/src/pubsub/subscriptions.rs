@@ -1,8 +1,8 @@
 //! What the clients of this node want messages about: channels, patterns, and the keys and prefixes in their caches.
 
-use crate::client_memory::{Account, Grant, SharedBytes};
 use crate::effect::{Content, Delivery, Message};
 use crate::input::ConnId;
+use crate::memory::{Account, Reservation, SharedBytes};
 use crate::message::{Kind, MAX_CHANNEL_BYTES};
 use bytes::Bytes;
 use crema_core::glob::{glob_match, steps_per_byte};
@@ -28,7 +28,7 @@ pub(super) struct Subscriptions {
 }
 
 /// What a client has subscribed to, by [`Kind`], with the memory for it.
-type Names = [BTreeMap<Bytes, Option<Grant>>; 5];
+type Names = [BTreeMap<Bytes, Option<Reservation>>; 5];
 
 impl Subscriptions {
     /// Returns whether the subscription is new.
@@ -52,14 +52,14 @@ impl Subscriptions {
             return Err(OpError::TooManyPatterns);
         }
         let bytes = (name.len() + SUBSCRIPTION_BYTES) as u64;
-        let grant = match account {
+        let reservation = match account {
             Some(account) => Some(account.reserve(bytes).ok_or(OpError::OutOfMemory)?),
             None => None,
         };
         self.steps += steps;
         let name = Bytes::copy_from_slice(name);
         subscribers.entry(name.clone()).or_default().insert(conn);
-        self.conns.entry(conn).or_default()[kind as usize].insert(name, grant);
+        self.conns.entry(conn).or_default()[kind as usize].insert(name, reservation);
         Ok(true)
     }
 

@@ -1,9 +1,9 @@
 use super::feed::{Feed, Need};
 use super::*;
-use crate::client_memory::ClientMemory;
 use crate::input::ReadLevel;
 use crate::input::Token;
 use crate::links::link::Room;
+use crate::memory::Ledger;
 use crate::message::MAX_CHANNEL_BYTES;
 use crate::message::{Answer, EventClasses};
 use crema_core::command::{List, OwnedArgs};
@@ -24,7 +24,7 @@ struct Node {
 
 impl Node {
     fn new(others: &[u64]) -> Node {
-        let account = ClientMemory::new(1 << 20).open();
+        let account = Ledger::new(1 << 20).open();
         let others = others.iter().copied().map(NodeId).collect();
         Node { pubsub: PubSub::default(), deliveries: Vec::new(), done: Vec::new(), account, others, silent: None }
     }
@@ -249,7 +249,7 @@ fn patterns_that_take_long_are_limited() {
 #[test]
 fn a_node_takes_ten_thousand_usual_patterns() {
     let mut n = Node::new(&[]);
-    n.account = ClientMemory::new(16 << 20).open();
+    n.account = Ledger::new(16 << 20).open();
     for i in 0..=10_000 {
         let pattern = if i % 2 == 0 { format!("tenant:{i}:*:events") } else { format!("*:{i}:*") };
         let error = Some(subscribe(&mut n, HERE, Kind::Pattern, &pattern)).filter(|r| matches!(r, Reply::Error(_)));
@@ -263,7 +263,7 @@ fn a_message_counts_once_until_its_last_subscriber_has_it() {
     let mut n = Node::new(&[]);
     (1..=20).for_each(|conn| _ = subscribe(&mut n, ConnId(conn), Kind::Pattern, "* a* *b"));
     n.ask(HERE, &publish("ab", &"m".repeat(100_000)));
-    let (memory, deliveries) = (ClientMemory::new(1 << 20), std::mem::take(&mut n.deliveries));
+    let (memory, deliveries) = (Ledger::new(1 << 20), std::mem::take(&mut n.deliveries));
     let account = memory.open();
     let mut unread = Vec::from_iter(deliveries.into_iter().map(|delivery| (delivery.count(&account), delivery)));
     assert!((100_000..110_000).contains(&memory.used()) && account.unread() > 60 * 100_000, "{memory:?}");
@@ -276,7 +276,7 @@ fn a_message_counts_once_until_its_last_subscriber_has_it() {
 #[test]
 fn subscriptions_need_memory() {
     let mut n = Node::new(&[]);
-    n.account = ClientMemory::new(1000).open();
+    n.account = Ledger::new(1000).open();
     assert_eq!(subscribe(&mut n, HERE, Kind::Channel, "a b"), counted(&[("a", 1), ("b", 2)]));
     let refused = subscribe(&mut n, HERE, Kind::Channel, "a c d e f");
     assert_eq!(refused, Reply::Error(OpError::OutOfMemory));

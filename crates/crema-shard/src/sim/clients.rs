@@ -3,8 +3,8 @@
 use super::{Input, World};
 use crate::client::request::{Load, Request};
 use crate::{
-    Account, ClientMemory, ClientRequest, ConnId, Input as HostInput, NodeRequest, ReadLevel, RecoverRequest, Target,
-    Token, VoterError, VoterRequest, WaitSignal,
+    Account, ClientRequest, ConnId, Input as HostInput, Ledger, NodeRequest, ReadLevel, RecoverRequest, Target, Token,
+    VoterError, VoterRequest, WaitSignal,
 };
 use bytes::Bytes;
 use crema_core::{KeyRef, NodeId, ShardId, Slot};
@@ -135,7 +135,7 @@ impl World {
     }
 
     /// Counts the memory of the node's clients.
-    pub fn client_memory(&self, node: NodeId) -> Arc<ClientMemory> {
+    pub fn client_memory(&self, node: NodeId) -> Arc<Ledger> {
         self.nodes[&node].memory.clone()
     }
 

@@ -9,8 +9,8 @@
 //! The parent of a killed process reports its end, unless the whole machine died.
 
 use crate::{
-    Account, Channel, CheckpointChange, ClientMemory, ClientRequest, ClientResult, ConnId, Delivery, Effects, Grant,
-    Host, Input as HostInput, JobId, LeaderHint, RecoverResult, TaskId, Token, VoterResult,
+    Account, Channel, CheckpointChange, ClientRequest, ClientResult, ConnId, Delivery, Effects, Host,
+    Input as HostInput, JobId, LeaderHint, RecoverResult, Reservation, TaskId, Token, VoterResult,
 };
 use bytes::Bytes;
 use crema_core::job::{Job, JobResult, Shards, WithoutScripts};
@@ -217,10 +217,10 @@ struct SimNode {
     /// When all sent bytes have left the node.
     wire_free_at: u64,
     sent_bytes: u64,
-    memory: Arc<ClientMemory>,
+    memory: Arc<crate::Ledger>,
     accounts: BTreeMap<ConnId, Arc<Account>>,
     /// Results that clients have not read yet, and when they will.
-    untaken: VecDeque<(u64, Grant)>,
+    untaken: VecDeque<(u64, Reservation)>,
 }
 
 #[derive(Default)]
@@ -401,7 +401,7 @@ impl World {
                 spins: (0, 0),
                 wire_free_at: 0,
                 sent_bytes: 0,
-                memory: ClientMemory::new(world.options.client_memory),
+                memory: crate::Ledger::new(world.options.client_memory),
                 accounts: BTreeMap::new(),
                 untaken: VecDeque::new(),
             };

@@ -4,7 +4,9 @@ use super::clients::merges_at;
 use super::disk::{DiskError, Written};
 use super::{Event, Finished, Input, LiveNode, MS, Stepped, US, World};
 use crate::message::decode_relayed;
-use crate::{BadFrame, Channel, ClientResult, Completion, Effects, Grant, Host, Input as HostInput, LeaderHint, Note};
+use crate::{
+    BadFrame, Channel, ClientResult, Completion, Effects, Host, Input as HostInput, LeaderHint, Note, Reservation,
+};
 use crema_core::{NodeId, Now, Reply};
 use std::collections::BTreeSet;
 
@@ -238,9 +240,9 @@ impl World {
                 self.violations.push(e);
             }
             self.count_reply(id, host, &c);
-            if let Some(grant) = c.grant {
+            if let Some(reservation) = c.reservation {
                 let taken = self.now + self.rng.range(10 * US, 20 * MS);
-                self.nodes.get_mut(&id).expect("nodes stay").untaken.push_back((taken, grant));
+                self.nodes.get_mut(&id).expect("nodes stay").untaken.push_back((taken, reservation));
             }
             self.finished.push(Finished { conn: c.conn, token: c.token, result: c.result });
         }
@@ -294,7 +296,7 @@ impl World {
         let size = values_size(reply);
         let known = self.reads.remove(&(c.conn, c.token));
         let reads = known.is_some_and(|merges| merges.is_none_or(|merges| merges == merges_at(host)));
-        let reserved = c.grant.as_ref().map_or(0, Grant::bytes);
+        let reserved = c.reservation.as_ref().map_or(0, Reservation::bytes);
         if reads && size > room.max(reserved) {
             self.violations
                 .push(format!("{id:?} answers a read with {size} bytes, {reserved} reserved, room for {room}"));

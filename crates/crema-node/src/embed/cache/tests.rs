@@ -17,7 +17,7 @@ use crema_core::store::TableWriter;
 use crema_core::value::{Edit, Value};
 use crema_core::{KeyRef, OpError, Reply, limits};
 use crema_core::{LogTime, MonoTime, Published, Slot, SlotRange, Term};
-use crema_shard::{ClientMemory, ClientRequest, ClientResult, ConnId, ReadMode, Refusal, RoutingView, ShardRoute};
+use crema_shard::{ClientRequest, ClientResult, ConnId, Ledger, ReadMode, Refusal, RoutingView, ShardRoute};
 use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::sync::Mutex;
@@ -58,7 +58,7 @@ fn fake_driver(
     mut answer: impl FnMut(&ClientRequest) -> Option<ClientResult> + Send + 'static,
 ) -> (Client, Handle) {
     let (inputs, outputs) = crate::driver::Inputs::bounded(64);
-    let client = Client::new(inputs, view, ClientMemory::new(u64::MAX));
+    let client = Client::new(inputs, view, Ledger::new(u64::MAX));
     let closed = client.closed().clone();
     let handle = std::thread::spawn(move || {
         let mut conns: HashMap<ConnId, Arc<Outbox>> = HashMap::new();

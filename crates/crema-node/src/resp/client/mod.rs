@@ -22,7 +22,7 @@ use bytes::Bytes;
 use crema_core::command::{Caller, Origin, Row};
 use crema_core::operation::rdb::file::Flavour;
 use crema_core::resp::encode::Proto;
-use crema_shard::Grant;
+use crema_shard::Reservation;
 use crema_shard::client::request::MultiQueue;
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
@@ -73,7 +73,7 @@ pub struct ClientState {
     /// What reads under a lease have counted since the connection took it.
     pub(crate) read: Counts,
     /// Reserved for large replies of such reads, until the connection has counted the output.
-    pub grants: Vec<Grant>,
+    pub reservations: Vec<Reservation>,
     /// The last command is a read under a lease that must follow open requests. The connection takes it.
     pub(crate) may_delay: bool,
     pub(crate) locality: locality::Locality,
@@ -117,7 +117,7 @@ impl ClientState {
             sends: None,
             awaited_backup: None,
             read: Counts::default(),
-            grants: Vec::new(),
+            reservations: Vec::new(),
             may_delay: false,
             locality: Default::default(),
             operation: Vec::new(),

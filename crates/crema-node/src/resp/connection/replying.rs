@@ -22,7 +22,7 @@ const MESSAGE_BATCH_BYTES: usize = 16 * 1024;
 impl Connection {
     pub(super) fn collect(&mut self, view: &RoutingView) {
         let mut results = std::mem::take(&mut self.results);
-        if self.link.conn.outbox().take(&mut results, &mut self.grants) {
+        if self.link.conn.outbox().take(&mut results, &mut self.reservations) {
             for (token, result) in results.drain(..) {
                 self.complete(token, result);
                 self.complete_refused();
@@ -95,9 +95,9 @@ impl Connection {
                 self.messages_wait = true;
                 return;
             }
-            if let Some((line, grant)) = self.monitor.as_ref().and_then(|monitor| monitor.take()) {
+            if let Some((line, reservation)) = self.monitor.as_ref().and_then(|monitor| monitor.take()) {
                 self.queue.reply(&mut self.output, |out| out.extend_from_slice(&line));
-                self.grants.push(grant);
+                self.reservations.push(reservation);
                 continue;
             }
             // The answer of UNSUBSCRIBE discards messages.

@@ -48,11 +48,11 @@ mod tests {
     use crema_core::{MonoTime, OpError, Reply, ShardId};
     use crema_shard::client::request::{Request, Shape};
     use crema_shard::view::Outage;
-    use crema_shard::{ClientMemory, ClientResult, Refusal};
+    use crema_shard::{ClientResult, Ledger, Refusal};
 
     fn is_hidden(reply: &[u8], library: &str, kind: ListenerKind, is_followed: bool) -> bool {
         let addr = ([127, 0, 0, 1], 1).into();
-        let client = ClientInfo::new((1, crema_shard::ConnId(1)), addr, addr, MonoTime(0), ClientMemory::new(0).open());
+        let client = ClientInfo::new((1, crema_shard::ConnId(1)), addr, addr, MonoTime(0), Ledger::new(0).open());
         client.set_library(true, library.as_bytes());
         let mut out = BytesMut::from(&[b"+OK\r\n", reply].concat()[..]);
         prevent(&mut out, 5, &client, kind, is_followed);

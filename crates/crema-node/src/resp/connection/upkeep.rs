@@ -75,11 +75,11 @@ impl Connection {
             || (self.input.is_parked() || self.lacks_memory_since.is_some()) && held != counted
         {
             self.upkeep.counted = held;
-            let grants = self.grants.drain(..).chain(self.state.grants.drain(..));
-            self.link.conn.outbox().account().set_held_and_release(held, grants);
+            let reservations = self.reservations.drain(..).chain(self.state.reservations.drain(..));
+            self.link.conn.outbox().account().set_held_and_release(held, reservations);
         }
-        self.grants.clear();
-        self.state.grants.clear();
+        self.reservations.clear();
+        self.state.reservations.clear();
     }
 
     /// Call this before the input grows.

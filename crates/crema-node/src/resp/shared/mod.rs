@@ -27,7 +27,7 @@ use cluster_port::{ClusterNotifications, NewOwners};
 use crema_core::command::{Cmd, Command, Row};
 use crema_core::{MonoTime, NodeId};
 use crema_shard::message::EventClasses;
-use crema_shard::{ClientMemory, MemoryOptions};
+use crema_shard::{Ledger, MemoryOptions};
 use diagnostics::Diagnostics;
 use live::LiveSettings;
 use mode::RedisMode;
@@ -84,7 +84,7 @@ pub struct FrontConfig {
     pub stats: FrontStats,
     /// As configured. CONFIG SET can override it.
     pub memory: MemoryOptions,
-    pub client_memory: Arc<ClientMemory>,
+    pub ledger: Arc<Ledger>,
     /// Of the running scripts.
     pub(crate) lua_bytes: Arc<AtomicUsize>,
     pub(crate) waiting: Waiting,
@@ -139,7 +139,7 @@ impl FrontConfig {
             run_id: format!("{:040x}", node.0),
             stats: FrontStats::default(),
             memory: MemoryOptions::default(),
-            client_memory: ClientMemory::new(u64::MAX),
+            ledger: Ledger::new(u64::MAX),
             lua_bytes: Arc::default(),
             waiting: Waiting::default(),
             large_requests: Waiting::default(),

@@ -1,7 +1,7 @@
 //! The limits of what a connection has in flight, and of the memory of all clients.
 
 use super::*;
-use crema_shard::client_memory::{ClientMemory, SMALL_CLIENT_BYTES};
+use crema_shard::memory::{Ledger, SMALL_CLIENT_BYTES};
 
 #[tokio::test(start_paused = true)]
 async fn commands_in_flight_are_bounded() {
@@ -101,7 +101,7 @@ async fn a_client_that_does_not_read_is_not_read_from() {
 async fn what_a_client_holds_is_counted_and_an_idle_one_holds_nothing() {
     pace_clock();
     let rig = proxy().await;
-    let memory = rig.front.client_memory.clone();
+    let memory = rig.front.ledger.clone();
     let mut stream = rig.connect().await;
     let set = bytes_of(&["SET", "a", &"v".repeat(1 << 20)]);
     let (most, rest) = set.split_at(set.len() - 100);
@@ -125,7 +125,7 @@ async fn large_replies_under_a_lease_are_copied_only_where_there_is_memory() {
     pace_clock();
     // Without memory, the connection asks the driver, which has none either.
     let rig = leased(|r| if r.write { Verdict::Execute } else { Verdict::Keep }).await;
-    let memory = rig.front.client_memory.clone();
+    let memory = rig.front.ledger.clone();
     let mut other = rig.connect().await;
     say(&mut other, &bytes_of(&["SET", "a", &"v".repeat(1 << 20)]), "+OK\r\n").await;
     say(&mut other, &lines(&["SET b small"]), "+OK\r\n").await;
@@ -157,8 +157,8 @@ async fn a_pipeline_stays_small_while_memory_is_short() {
     pace_clock();
     for command in ["GET a", "SET a 1"] {
         let rig = keeping().await;
-        rig.front.client_memory.set_limit(8 * MB);
-        let other = rig.front.client_memory.open();
+        rig.front.ledger.set_limit(8 * MB);
+        let other = rig.front.ledger.open();
         other.set_held(8 * MB);
         let mut stream = rig.connect().await;
         stream.write_all(&lines(&[command]).repeat(150)).await.unwrap();
@@ -176,7 +176,7 @@ async fn a_pipeline_stays_small_while_memory_is_short() {
 
 #[test]
 fn a_reply_counts_once_while_a_connection_takes_it() {
-    let memory = ClientMemory::new(8 * MB);
+    let memory = Ledger::new(8 * MB);
     let account = memory.open();
     let connection = std::thread::spawn(move || {
         for _ in 0..200_000 {
@@ -194,7 +194,7 @@ fn a_reply_counts_once_while_a_connection_takes_it() {
 async fn large_requests_take_turns_where_there_is_no_memory_for_all() {
     pace_clock();
     let rig = proxy().await;
-    rig.front.client_memory.set_limit(4 * MB);
+    rig.front.ledger.set_limit(4 * MB);
     let set = bytes_of(&["SET", "a", &"v".repeat(2 << 20)]);
     assert_eq!(futures_util::future::join_all((0..12).map(|_| rig.exchange(&set))).await, [b"+OK\r\n"; 12]);
 }
@@ -203,7 +203,7 @@ async fn large_requests_take_turns_where_there_is_no_memory_for_all() {
 async fn clients_that_never_finish_their_requests_make_room_for_others() {
     pace_clock();
     let rig = proxy().await;
-    rig.front.client_memory.set_limit(4 * MB);
+    rig.front.ledger.set_limit(4 * MB);
     let relief = tokio::spawn(relieve(rig.front.clone()));
     let set = bytes_of(&["SET", "a", &"v".repeat(2 << 20)]);
     let (most, rest) = set.split_at(set.len() - 100);
@@ -215,7 +215,7 @@ async fn clients_that_never_finish_their_requests_make_room_for_others() {
     let evicted = || rig.front.stats.clients_evicted.load(Ordering::Relaxed);
     let mut other = rig.connect().await;
     in_time(async {
-        while evicted() == 0 || rig.front.client_memory.is_short() {
+        while evicted() == 0 || rig.front.ledger.is_short() {
             say(&mut other, &lines(&["SET b 1"]), "+OK\r\n").await;
         }
     })

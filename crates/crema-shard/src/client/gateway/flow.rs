@@ -3,11 +3,11 @@
 use super::congestion::Congestion;
 use super::ids::{self, Ids};
 use super::write::{Dropped, Ended, Kind, MOVED, Write, WriteState, result_of};
-use crate::client_memory::Grant;
-use crate::client_memory::has_spare_room;
 use crate::effect::{ClientResult, Destination, Refusal, Requester, ShardResult};
 use crate::input::Token;
 use crate::links::link::Room;
+use crate::memory::Reservation;
+use crate::memory::has_spare_room;
 use crate::message::{Answer, RequestBody};
 use crate::router::Target;
 use bytes::Bytes;
@@ -83,7 +83,7 @@ pub(super) struct Read {
     pub(super) deadline: MonoTime,
     pub(super) room: u32,
     /// For a large reply.
-    pub(super) grant: Option<Grant>,
+    pub(super) reservation: Option<Reservation>,
 }
 
 /// What an answer has caused.
@@ -263,8 +263,11 @@ impl Flow {
             }
         };
         self.backoff = None;
-        self.sent_reads.remove(&id).map_or(Event::Nothing, |Read { requester, token, room, grant, .. }| {
-            Event::Ended(Ended(ShardResult { requester, token, result: result_of(reply), grant }, Kind::Read { room }))
+        self.sent_reads.remove(&id).map_or(Event::Nothing, |Read { requester, token, room, reservation, .. }| {
+            Event::Ended(Ended(
+                ShardResult { requester, token, result: result_of(reply), reservation },
+                Kind::Read { room },
+            ))
         })
     }
 

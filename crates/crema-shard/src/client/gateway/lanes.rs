@@ -8,11 +8,11 @@ use super::flows::Flows;
 use super::long_reads::LongRead;
 use super::uploads::{Upload, Uploads};
 use super::write::{Ended, Kind, MOVED};
-use crate::client_memory::{Account, Grant};
 use crate::effect::{ClientResult, Destination, Refusal, Requester, ShardRequest, ShardResult};
 use crate::input::{ConnId, ReadLevel, Token};
 use crate::limits::LOGGED_READ_ROOM;
 use crate::links::link::SMALL_BYTES;
+use crate::memory::{Account, Reservation};
 use bytes::Bytes;
 use crema_core::mutant::{Mutant, planted};
 use crema_core::{IdMap, MonoTime, OpError, Reply};
@@ -89,7 +89,7 @@ impl Lane {
     }
 
     /// Memory for the reply to its first held request. `None`: try again later.
-    fn reserve_for_first(&self, account: &Arc<Account>, bytes: u32) -> Result<Option<Grant>, OpError> {
+    fn reserve_for_first(&self, account: &Arc<Account>, bytes: u32) -> Result<Option<Reservation>, OpError> {
         match u64::from(bytes) {
             bytes if bytes > account.memory().limit() => Err(OpError::ReplyTooLarge),
             bytes if self.held.front().is_some_and(|read| read.token.is_of_part()) => account.reserve_part(bytes),
@@ -113,15 +113,15 @@ impl InFlow {
 
     /// Gives the flow a request. A read after writes of its lane is sent like a write.
     #[inline]
-    fn admit(&mut self, flows: &mut Flows, request: ShardRequest, grant: Option<Grant>) {
+    fn admit(&mut self, flows: &mut Flows, request: ShardRequest, reservation: Option<Reservation>) {
         let ShardRequest { requester, token, to, write, ops, room, deadline, rank, .. } = request;
         if write || self.writes > 0 {
             self.writes += 1;
             flows.push_write(to, (requester, token), rank, ops, deadline);
         } else {
             (self.reads, self.large_reads) = (self.reads + 1, self.large_reads + usize::from(is_large(room)));
-            let room = grant.as_ref().map_or(room, |grant| grant.bytes() as u32);
-            flows.push_read(to, Read { requester, token, ops, deadline, room, grant });
+            let room = reservation.as_ref().map_or(room, |reservation| reservation.bytes() as u32);
+            flows.push_read(to, Read { requester, token, ops, deadline, room, reservation });
         }
     }
 
@@ -237,17 +237,17 @@ impl Lanes {
         &mut self,
         flows: &mut Flows,
         id: LaneId,
-        (result, grant): (ClientResult, Option<Grant>),
+        (result, reservation): (ClientResult, Option<Reservation>),
         done: &mut Vec<ShardResult>,
     ) {
         let Some((first, lane)) = self.all.get_mut(&id).and_then(|lane| Some((lane.held.pop_front()?, lane))) else {
             return;
         };
-        if grant.is_some() {
+        if reservation.is_some() {
             lane.waited = Duration::ZERO;
         }
         self.in_flight -= 1;
-        let result = ShardResult { grant, ..ShardResult::new(first.id(), result) };
+        let result = ShardResult { reservation, ..ShardResult::new(first.id(), result) };
         if let Some(rank) = first.rank {
             self.note_result(id.1, rank, &result);
         }
@@ -356,10 +356,10 @@ impl Lanes {
         };
         // A later read of the lane may be long. It is not sent before this one is answered, and begins again.
         lane.long = None;
-        for Read { requester, token, ops, deadline, room, grant } in reads.into_iter().rev() {
+        for Read { requester, token, ops, deadline, room, reservation } in reads.into_iter().rev() {
             lane.open.end_read(room);
             // Its reservation ends here, and with it the room.
-            let (room, level) = (if grant.is_some() { 0 } else { room }, ReadLevel::Linearizable);
+            let (room, level) = (if reservation.is_some() { 0 } else { room }, ReadLevel::Linearizable);
             lane.held.push_front(ShardRequest {
                 requester,
                 token,
@@ -383,10 +383,10 @@ impl Lanes {
         if lane.open.reads > lane.open.large_reads {
             return self.waiting_for_memory.push_back(id);
         }
-        let mut grant = match account.as_ref().map(|account| lane.reserve_for_first(account, needs)) {
+        let mut reservation = match account.as_ref().map(|account| lane.reserve_for_first(account, needs)) {
             None => None,
             Some(Ok(None)) => return self.waiting_for_memory.push_back(id),
-            Some(Ok(grant)) => grant,
+            Some(Ok(reservation)) => reservation,
             Some(Err(error)) => {
                 lane.needs = None;
                 return self.end_held(flows, id, (ClientResult::Reply(Reply::Error(error)), None), done);
@@ -397,11 +397,12 @@ impl Lanes {
         while lane.held.front().is_some_and(|next| !next.write)
             && let Some(read) = lane.held.pop_front()
         {
-            lane.open.admit(flows, ShardRequest { room: needs, ..read }, grant.take());
+            lane.open.admit(flows, ShardRequest { room: needs, ..read }, reservation.take());
             let is_fair =
                 |account: &&Arc<Account>| account.bytes() + u64::from(needs) <= account.memory().fair_share() / 2;
-            grant = account.as_ref().filter(is_fair).and_then(|account| lane.reserve_for_first(account, needs).ok()?);
-            if grant.is_none() {
+            reservation =
+                account.as_ref().filter(is_fair).and_then(|account| lane.reserve_for_first(account, needs).ok()?);
+            if reservation.is_none() {
                 break;
             }
         }

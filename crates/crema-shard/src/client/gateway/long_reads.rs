@@ -8,8 +8,8 @@
 use super::flow::STALL;
 use super::flows::Flows;
 use super::write::result_of;
-use crate::client_memory::{Account, Grant, with_spare_room};
 use crate::effect::{ClientResult, Destination, ShardRequest};
+use crate::memory::{Account, Reservation, with_spare_room};
 use crate::message::{Answer, Request, RequestBody};
 use crate::router::Target;
 use crema_core::limits::{MAX_POSTPONED, MAX_REPLY_BYTES};
@@ -26,7 +26,7 @@ const BACKOFF: Duration = Duration::from_millis(20);
 pub(super) struct LongRead {
     /// Bytes that it must reserve first.
     needs: Option<u64>,
-    grant: Option<Grant>,
+    reservation: Option<Reservation>,
     sent: Option<Sent>,
     retry_at: MonoTime,
     postponed: Duration,
@@ -44,7 +44,7 @@ struct Sent {
 /// What an answer means for the read.
 pub(super) enum Next {
     Wait,
-    End(ClientResult, Option<Grant>),
+    End(ClientResult, Option<Reservation>),
     /// Only the log can execute it.
     Write,
 }
@@ -64,11 +64,11 @@ impl LongRead {
                 return Err(OpError::ReplyTooLarge);
             }
             let room = with_spare_room(needs).min(most / 2).max(needs);
-            self.grant = match account {
+            self.reservation = match account {
                 Some(account) if request.token.is_of_part() => account.reserve_part(room)?,
                 _ => account.and_then(|account| account.reserve_large(room)),
             };
-            if account.is_some() && self.grant.is_none() {
+            if account.is_some() && self.reservation.is_none() {
                 return Ok(None);
             }
             (self.needs, request.room) = (None, room as u32);
@@ -108,9 +108,9 @@ impl LongRead {
         }
         self.sent = None;
         match answer {
-            Answer::Outcome(Outcome::Reply(reply)) => return Next::End(result_of(reply), self.grant.take()),
+            Answer::Outcome(Outcome::Reply(reply)) => return Next::End(result_of(reply), self.reservation.take()),
             Answer::NeedsLog => return Next::Write,
-            Answer::Larger(bytes) => (self.needs, self.grant) = (Some(bytes.into()), None),
+            Answer::Larger(bytes) => (self.needs, self.reservation) = (Some(bytes.into()), None),
             _ => {
                 flows.count_retry();
                 self.retry_at = now.after(BACKOFF);

@@ -33,10 +33,10 @@ pub(crate) use flow::{ENDED, empty_write};
 pub(crate) use ids::{is_same_request, is_short_read};
 pub(crate) use write::result_of;
 
-use crate::client_memory::Account;
 use crate::effect::{ClientResult, Destination, Refusal, Requester, ShardRequest, ShardResult};
 use crate::input::{ConnId, Token};
 use crate::links::link::Room;
+use crate::memory::Account;
 use crate::message::{Answer, Request};
 use crate::router::Target;
 use bytes::Bytes;

@@ -1,9 +1,9 @@
 use super::flow::STALL;
 use super::ids::SEQ_MASK;
 use super::*;
-use crate::client_memory::Grant;
 use crate::input::{ReadLevel, Token};
 use crate::links::link::SMALL_BYTES;
+use crate::memory::Reservation;
 use crate::message::RequestBody;
 use crema_core::limits::SESSION_WINDOW;
 use crema_core::operation::cross_shard::{CrossShard, Link};
@@ -315,7 +315,7 @@ fn room_of(r: &Request) -> u32 {
 #[test]
 fn a_large_reply_waits_for_memory_and_its_connection_keeps_its_order() {
     let mut r = Rig::new();
-    let memory = crate::ClientMemory::new(150_000);
+    let memory = crate::Ledger::new(150_000);
     let (account, other) = (memory.open(), memory.open());
     r.g.connection_opened(ConnId(9), account);
     let taken = other.reserve(100_000).expect("an empty budget");
@@ -338,8 +338,8 @@ fn a_large_reply_waits_for_memory_and_its_connection_keeps_its_order() {
     assert_eq!(third.len(), 1, "the write waits for the read before it");
     r.answer(third[0].1.id, int(3));
     assert_eq!(r.g.in_flight(), 1);
-    let grants: Vec<u64> = r.done.iter().map(|c| c.grant.as_ref().map_or(0, Grant::bytes)).collect();
-    assert_eq!(grants, [100_000, 0]);
+    let reservations: Vec<u64> = r.done.iter().map(|c| c.reservation.as_ref().map_or(0, Reservation::bytes)).collect();
+    assert_eq!(reservations, [100_000, 0]);
     assert_eq!(r.finished(), [ok(2, 2), ok(3, 3)]);
     assert_eq!(memory.used(), 0);
 }
@@ -347,7 +347,7 @@ fn a_large_reply_waits_for_memory_and_its_connection_keeps_its_order() {
 #[test]
 fn a_read_that_loses_its_reservation_also_loses_its_room() {
     let mut r = Rig::new();
-    r.g.connection_opened(ConnId(9), crate::ClientMemory::new(100_000_000).open());
+    r.g.connection_opened(ConnId(9), crate::Ledger::new(100_000_000).open());
     (1..=2).for_each(|t| r.submit(9, t, false));
     for (answer, count) in [(Answer::Larger(100_000), 2), (Answer::Long, 2), (int(1), 1)] {
         let sent = r.sent();

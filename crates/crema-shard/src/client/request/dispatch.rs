@@ -15,11 +15,11 @@ use super::chains::{Chains, Member};
 use super::split::{self, Piece};
 use super::validated_read::{Next, ValidatedRead};
 use super::whole::{Kind, Whole};
-use crate::client_memory::Account;
-use crate::client_memory::has_spare_room;
 use crate::compat::script_messages::has_script_message;
 use crate::effect::{ClientResult, Completion, Destination, Refusal, Requester, ShardRequest};
 use crate::input::{ClientRequest, ConnId, Target, Token};
+use crate::memory::Account;
+use crate::memory::has_spare_room;
 use crate::message::NodeRequest;
 use crate::slot_map::SlotMap;
 use bytes::Bytes;
@@ -536,7 +536,7 @@ impl Dispatcher {
             }
             // The client has counted the room of one step, but a search keeps the replies of many.
             (Role::Step(_), ClientResult::Reply(reply)) => {
-                done.grant = account(done.conn).map(|account| account.count(reply.size() as u64));
+                done.reservation = account(done.conn).map(|account| account.count(reply.size() as u64));
                 if let Some(account) = account(done.conn)
                     && let Some(Whole { kind: Kind::Search(walk), .. }) = self.wholes.get_mut(&part.id())
                 {
@@ -561,7 +561,7 @@ impl Dispatcher {
             self.begin(&part, Whole::new(Kind::Script, 1));
         }
         let Some(whole) = self.wholes.get_mut(&part.id()) else { return };
-        whole.hold(done.grant);
+        whole.hold(done.reservation);
         match (&part.role, done.result) {
             (Role::Request | Role::Atomic, result) => whole.take_atomic(CrossShard::inner(ops), result),
             (Role::Share(positions), result) => whole.take(positions, write, result),
@@ -603,9 +603,9 @@ impl Dispatcher {
         }
         let messages = std::mem::take(&mut whole.messages);
         if messages.is_empty()
-            && let Some((result, grant)) = self.wholes.remove(&(conn, token)).map(Whole::finish)
+            && let Some((result, reservation)) = self.wholes.remove(&(conn, token)).map(Whole::finish)
         {
-            self.done.push(Completion { conn, token, result, grant });
+            self.done.push(Completion { conn, token, result, reservation });
         }
         self.send_messages(part, messages);
     }

@@ -3,9 +3,7 @@
 use super::order::Order;
 use super::*;
 use crate::compat::script_messages::put_script_message;
-use crate::{
-    ClientMemory, ClientResult, Completion, ConnId, Destination, Refusal, RoutingView, ShardRoute, SlotMap, Token,
-};
+use crate::{ClientResult, Completion, ConnId, Destination, Ledger, Refusal, RoutingView, ShardRoute, SlotMap, Token};
 use bytes::{Bytes, BytesMut};
 use crema_core::command::{Caller, OwnedArgs, prepare};
 use crema_core::resp::encode::{self, Proto};
@@ -50,14 +48,14 @@ struct Rig {
     account: Arc<crate::Account>,
     /// By token.
     replies: Vec<Pending>,
-    grants: Vec<crate::Grant>,
+    reservations: Vec<crate::Reservation>,
     caller: Caller,
 }
 
 impl Rig {
     fn new(bounds: &[u16]) -> Rig {
-        let (view, dispatcher, replies, grants, caller) = Default::default();
-        let mut rig = Rig { view, dispatcher, account: ClientMemory::new(1 << 20).open(), replies, grants, caller };
+        let (view, dispatcher, replies, reservations, caller) = Default::default();
+        let mut rig = Rig { view, dispatcher, account: Ledger::new(1 << 20).open(), replies, reservations, caller };
         rig.place(bounds);
         rig
     }
@@ -113,7 +111,7 @@ impl Rig {
     }
 
     fn answer(&mut self, part: &Part, result: ClientResult) -> Vec<Part> {
-        self.poll(vec![Completion { conn: ConnId(1), token: part.token, result, grant: None }])
+        self.poll(vec![Completion { conn: ConnId(1), token: part.token, result, reservation: None }])
     }
 
     fn tick(&mut self, now: MonoTime) -> Vec<Part> {
@@ -124,11 +122,11 @@ impl Rig {
     fn poll(&mut self, mut done: Vec<Completion>) -> Vec<Part> {
         self.dispatcher.take_results(&mut done, |_| Some(&self.account));
         self.dispatcher.take_done(&mut done);
-        for Completion { token, result, grant, .. } in done {
+        for Completion { token, result, reservation, .. } in done {
             let (reply, size) = (&mut self.replies[token.0 as usize], result_size(&result));
             assert!(reply.is_open(), "{token:?} has a second result");
             reply.complete(result, size);
-            self.grants.extend(grant);
+            self.reservations.extend(reservation);
         }
         std::iter::from_fn(|| self.dispatcher.next_request()).map(Part::of).collect()
     }
@@ -374,7 +372,7 @@ fn a_search_goes_from_shard_to_shard_and_its_keys_count_as_the_clients_memory() 
     assert!(rig.account.bytes() > 0);
     rig.answer(&second, page(None, "b"));
     assert_eq!(rig.text(), "*2\r\n$1\r\na\r\n$1\r\nb\r\n");
-    rig.grants.clear();
+    rig.reservations.clear();
     assert_eq!(rig.account.bytes(), 0);
 }
 

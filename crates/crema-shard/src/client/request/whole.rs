@@ -1,9 +1,9 @@
 //! Collects the results of a request's parts.
 
 use super::validated_read::{Next, ValidatedRead};
-use crate::client_memory::Grant;
 use crate::compat::script_messages::take_script_message;
 use crate::effect::ClientResult;
+use crate::memory::Reservation;
 use crate::message::MAX_SCRIPT_MESSAGES;
 use bytes::Bytes;
 use crema_core::command::search::Walk;
@@ -25,7 +25,7 @@ pub(super) struct Whole {
     /// Whether some of the replies are those of messages.
     pub has_messages: bool,
     /// The memory of the replies.
-    pub grant: Option<Grant>,
+    pub reservation: Option<Reservation>,
     /// Its further parts have no earlier deadline, because it has waited for long work.
     pub postponed: crema_core::MonoTime,
     /// The target and the operations of a read whose parts rely on the slots of their shards.
@@ -61,17 +61,17 @@ impl Whole {
             failed: Vec::new(),
             messages: Vec::new(),
             has_messages: false,
-            grant: None,
+            reservation: None,
             postponed: Default::default(),
             read: None,
             is_void: false,
         }
     }
 
-    pub(super) fn hold(&mut self, grant: Option<Grant>) {
-        match (&mut self.grant, grant) {
-            (Some(held), Some(grant)) => held.add(grant),
-            (held, grant) => *held = held.take().or(grant),
+    pub(super) fn hold(&mut self, reservation: Option<Reservation>) {
+        match (&mut self.reservation, reservation) {
+            (Some(held), Some(reservation)) => held.add(reservation),
+            (held, reservation) => *held = held.take().or(reservation),
         }
     }
 
@@ -141,7 +141,7 @@ impl Whole {
         }
         let mut next = validated_read.take(std::mem::take(&mut self.replies));
         if !validated_read.has_values() {
-            self.grant = None;
+            self.reservation = None;
         }
         match &mut next {
             Next::Read(_, count) => self.replies = vec![Reply::Nil; *count],
@@ -155,7 +155,7 @@ impl Whole {
     }
 
     /// When no part is open.
-    pub(super) fn finish(mut self) -> (ClientResult, Option<Grant>) {
+    pub(super) fn finish(mut self) -> (ClientResult, Option<Reservation>) {
         let result = match self.kind {
             Kind::Ended(result) => result,
             Kind::Search(walk) => ClientResult::Reply(walk.finish().unwrap_or_else(Reply::Error)),
@@ -170,7 +170,7 @@ impl Whole {
                 ClientResult::Mixed(results.into())
             }
         };
-        (result, self.grant)
+        (result, self.reservation)
     }
 }
 

@@ -6,7 +6,7 @@ use crate::driver::client::Outbox;
 use crate::resp::shared::ClientInfo;
 use bytes::Bytes;
 use crema_core::command::{ADMIN, Cmd, Command};
-use crema_shard::Grant;
+use crema_shard::Reservation;
 use std::collections::VecDeque;
 use std::fmt::Display;
 use std::sync::atomic::AtomicBool;
@@ -36,7 +36,7 @@ pub(crate) struct Monitor {
 
 #[derive(Debug, Default)]
 struct Unread {
-    lines: VecDeque<(Bytes, Grant)>,
+    lines: VecDeque<(Bytes, Reservation)>,
     bytes: usize,
 }
 
@@ -51,17 +51,18 @@ impl Monitor {
     }
 
     /// The next encoded line, and the memory that is reserved for it.
-    pub(crate) fn take(&self) -> Option<(Bytes, Grant)> {
+    pub(crate) fn take(&self) -> Option<(Bytes, Reservation)> {
         let mut unread = self.unread.lock().expect("no panic while held");
-        let (line, grant) = unread.lines.pop_front()?;
+        let (line, reservation) = unread.lines.pop_front()?;
         unread.bytes -= line.len() + LINE_BYTES;
-        Some((line, grant))
+        Some((line, reservation))
     }
 
     /// Returns whether the monitor is still connected.
     fn add(&self, line: &Bytes) -> bool {
         let (mut unread, size) = (self.unread.lock().expect("no panic while held"), line.len() + LINE_BYTES);
-        let Some(grant) = self.client.account.reserve(size as u64).filter(|_| unread.bytes + size <= MAX_UNREAD_BYTES)
+        let Some(reservation) =
+            self.client.account.reserve(size as u64).filter(|_| unread.bytes + size <= MAX_UNREAD_BYTES)
         else {
             tracing::warn!(
                 client = %self.client.peer,
@@ -71,7 +72,7 @@ impl Monitor {
             return false;
         };
         unread.bytes += size;
-        unread.lines.push_back((line.clone(), grant));
+        unread.lines.push_back((line.clone(), reservation));
         if unread.lines.len() == 1 {
             // Wakes the connection.
             self.outbox.deliver([]);

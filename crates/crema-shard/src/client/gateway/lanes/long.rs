@@ -6,8 +6,8 @@ use crate::client::gateway::flows::Flows;
 use crate::client::gateway::huge_uploads::KnownUploads;
 use crate::client::gateway::long_reads::{LongRead, Next};
 use crate::client::gateway::uploads::Step;
-use crate::client_memory::Grant;
 use crate::effect::{ClientResult, Destination, Refusal, Requester, ShardRequest, ShardResult};
+use crate::memory::Reservation;
 use crate::message::{Answer, Request};
 use crema_core::mutant::{Mutant, planted};
 use crema_core::{Incarnation, MonoTime, NodeId, Reply, ShardId};
@@ -83,7 +83,7 @@ impl Lanes {
         &mut self,
         flows: &mut Flows,
         id: LaneId,
-        result: (ClientResult, Option<Grant>),
+        result: (ClientResult, Option<Reservation>),
         done: &mut Vec<ShardResult>,
     ) {
         self.drop_long(flows, id);
@@ -116,7 +116,7 @@ impl Lanes {
         let Some((Long::Read(read), request)) = self.all.get_mut(&id).and_then(Lane::long_mut) else { return };
         match read.take_answer(answer, flows, now) {
             Next::Wait => {}
-            Next::End(result, grant) => self.end_long(flows, id, (result, grant), done),
+            Next::End(result, reservation) => self.end_long(flows, id, (result, reservation), done),
             Next::Write => {
                 request.write = true;
                 self.drop_long(flows, id);

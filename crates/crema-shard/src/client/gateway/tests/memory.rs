@@ -1,14 +1,14 @@
 //! The deadline of a read that waits for the memory of its reply.
 
 use super::*;
-use crate::ClientMemory;
+use crate::Ledger;
 
 const PATIENCE: u64 = lanes::MEMORY_PATIENCE.as_secs();
 const REFUSED: (u64, ClientResult) = (1, ClientResult::NotApplied(Refusal::Busy(S)));
 
 /// The results of a pipeline. For each read, a client has the memory for so many `seconds`: another one, or its own.
 fn results(is_long: bool, is_own: bool, seconds: &[u64]) -> Vec<(u64, ClientResult)> {
-    let (mut r, memory, mut results) = (Rig::new(), ClientMemory::new(150_000), Vec::new());
+    let (mut r, memory, mut results) = (Rig::new(), Ledger::new(150_000), Vec::new());
     let account = memory.open();
     let holder = if is_own { account.clone() } else { memory.open() };
     r.g.connection_opened(ConnId(9), account);

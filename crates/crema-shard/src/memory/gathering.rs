@@ -1,9 +1,9 @@
-//! Memory for a reply that is *gathered* from several shards. Its parts keep their grants until the last one has come.
+//! Memory for a reply that is *gathered* from several shards. Its parts keep their reservations until the last one has come.
 //!
 //! Several such replies could fill the memory with parts, and then wait for each other. So they share only a small
 //! *pool*. Beyond it, one client has the *turn*, until its connection has taken the reply.
 
-use super::{Account, ClientMemory, Grant, with_spare_room};
+use super::{Account, Ledger, Reservation, with_spare_room};
 use crema_core::OpError;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
@@ -16,13 +16,13 @@ pub(super) struct Gathering(Mutex<State>);
 #[derive(Debug, Default)]
 struct State {
     pooled: u64,
-    /// The client, and the bytes of its grants outside of the pool.
+    /// The client, and the bytes of its reservations outside of the pool.
     turn: Option<(Weak<Account>, u64)>,
     /// The last part in the turn got no memory.
     is_refused: bool,
 }
 
-/// What a grant gives back at its end.
+/// What a reservation gives back at its end.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Stake {
     pooled: u32,
@@ -51,7 +51,7 @@ impl Gathering {
     }
 }
 
-impl ClientMemory {
+impl Ledger {
     /// Whether a gathered reply has some of its parts, and got no memory for the next one.
     pub fn has_refused_part(&self) -> bool {
         let state = self.gathering.lock();
@@ -66,14 +66,14 @@ impl Account {
     }
 
     /// Reserves memory for one part of a reply. `None`: try again later. Fails if all parts together can never fit.
-    pub(crate) fn reserve_part(self: &Arc<Self>, bytes: u64) -> Result<Option<Grant>, OpError> {
+    pub(crate) fn reserve_part(self: &Arc<Self>, bytes: u64) -> Result<Option<Reservation>, OpError> {
         let (limit, mut state) = (self.memory.limit(), self.memory.gathering.lock());
         let free = (limit / POOL_DIVISOR).min(u32::MAX.into()).saturating_sub(state.pooled);
         // So large replies that wait for their turns leave room for small ones.
         if self.reserved() + bytes <= free / 2 {
-            let Some(mut grant) = self.reserve(bytes) else { return Ok(None) };
-            (grant.stake.pooled, state.pooled) = (bytes as u32, state.pooled + bytes);
-            return Ok(Some(grant));
+            let Some(mut reservation) = self.reserve(bytes) else { return Ok(None) };
+            (reservation.stake.pooled, state.pooled) = (bytes as u32, state.pooled + bytes);
+            return Ok(Some(reservation));
         }
         let in_turn = match &state.turn {
             Some((client, before)) if client.as_ptr() == Arc::as_ptr(self) => before + bytes,
@@ -84,11 +84,11 @@ impl Account {
             return Err(OpError::ReplyTooLarge);
         }
         let most = limit.max(in_turn + state.pooled + limit / 4);
-        let grant = self.reserve_within(bytes, most);
-        state.is_refused = grant.is_none();
-        let Some(mut grant) = grant else { return Ok(None) };
-        (grant.stake.in_turn, state.turn) = (bytes as u32, Some((Arc::downgrade(self), in_turn)));
-        Ok(Some(grant))
+        let reservation = self.reserve_within(bytes, most);
+        state.is_refused = reservation.is_none();
+        let Some(mut reservation) = reservation else { return Ok(None) };
+        (reservation.stake.in_turn, state.turn) = (bytes as u32, Some((Arc::downgrade(self), in_turn)));
+        Ok(Some(reservation))
     }
 }
 
@@ -100,7 +100,7 @@ mod tests {
 
     #[test]
     fn replies_that_do_not_fit_together_complete_one_after_the_other() {
-        let memory = ClientMemory::new(64 * MB);
+        let memory = Ledger::new(64 * MB);
         let mut replies = Vec::from_iter((0..5).map(|_| (memory.open(), Vec::new())));
         for _ in 0..5 * 16 {
             replies.iter_mut().for_each(|(client, parts)| parts.extend(client.reserve_part(3 * MB).unwrap()));
@@ -117,7 +117,7 @@ mod tests {
 
     #[test]
     fn a_small_reply_passes_large_ones_that_wait_for_their_turns() {
-        let memory = ClientMemory::new(64 * MB);
+        let memory = Ledger::new(64 * MB);
         let large = [(); 20].map(|()| memory.open());
         let parts =
             Vec::from_iter(large.iter().cycle().take(400).filter_map(|client| client.reserve_part(MB).unwrap()));
@@ -126,7 +126,7 @@ mod tests {
 
     #[test]
     fn a_turn_lasts_until_its_last_grant_ends_and_forgets_the_others() {
-        let memory = ClientMemory::new(64 * MB);
+        let memory = Ledger::new(64 * MB);
         let (first, other) = (memory.open(), memory.open());
         let mut last = first.reserve_part(20 * MB).unwrap();
         for _ in 0..10 {
@@ -139,7 +139,7 @@ mod tests {
 
     #[test]
     fn the_parts_together_have_the_limit_of_a_reply() {
-        let memory = ClientMemory::new(64 * MB);
+        let memory = Ledger::new(64 * MB);
         let (client, half) = (memory.open(), memory.max_reply_bytes() / 2);
         let _parts = [(); 2].map(|()| client.reserve_part(half).unwrap().unwrap());
         assert_eq!(client.reserve_part(half / 4).unwrap_err(), OpError::ReplyTooLarge);

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   connection task --set_held--> Account --+                      when memory is short:
-//!   gateway ---------reserve----> Grant ----+--> ClientMemory      1. the node stops reading from large clients
+//!   gateway ---------reserve----> Reservation ----+--> Ledger      1. the node stops reading from large clients
 //!   result that waits for its connection ---+    (limit, used)     2. after a while it disconnects the largest client
 //! ```
 //!
@@ -13,7 +13,7 @@
 //! client has not read, so that the slowest one can be disconnected.
 //!
 //! *Invariant:* a large reply is copied only after its bytes were reserved. So `used` exceeds the limit only by the
-//! bytes that connections add between two checks, and by one client within [`ClientMemory::max_client_bytes`].
+//! bytes that connections add between two checks, and by one client within [`Ledger::max_client_bytes`].
 //!
 //! All types are thread-safe. The shell decides when to disconnect a client.
 
@@ -47,7 +47,7 @@ pub(crate) fn with_spare_room(bytes: u64) -> u64 {
 
 /// The budget of a node.
 #[derive(Debug)]
-pub struct ClientMemory {
+pub struct Ledger {
     limit: AtomicU64,
     /// What the limit is falling to.
     goal: AtomicU64,
@@ -60,10 +60,10 @@ pub struct ClientMemory {
     gathering: Gathering,
 }
 
-impl ClientMemory {
+impl Ledger {
     /// A budget of `limit` bytes.
-    pub fn new(limit: u64) -> Arc<ClientMemory> {
-        Arc::new(ClientMemory {
+    pub fn new(limit: u64) -> Arc<Ledger> {
+        Arc::new(Ledger {
             limit: AtomicU64::new(limit),
             goal: AtomicU64::new(limit),
             used: AtomicU64::new(0),
@@ -87,7 +87,7 @@ impl ClientMemory {
         self.goal.store(goal, Ordering::Relaxed);
     }
 
-    /// Until the next [`ClientMemory::approach`], clients wait as if the limit were so low. None is disconnected for that.
+    /// Until the next [`Ledger::approach`], clients wait as if the limit were so low. None is disconnected for that.
     pub fn slow_down(&self, goal: u64) {
         self.goal.fetch_min(goal, Ordering::Relaxed);
     }
@@ -120,7 +120,7 @@ impl ClientMemory {
         self.used.load(Ordering::Relaxed)
     }
 
-    /// The part of [`ClientMemory::used`] that waiting messages take.
+    /// The part of [`Ledger::used`] that waiting messages take.
     pub fn messages(&self) -> u64 {
         self.messages.load(Ordering::Relaxed)
     }
@@ -175,10 +175,10 @@ impl ClientMemory {
 /// The memory of one client.
 #[derive(Debug)]
 pub struct Account {
-    memory: Arc<ClientMemory>,
+    memory: Arc<Ledger>,
     /// Bytes in the connection's buffers.
     held: AtomicU64,
-    /// Bytes of its grants.
+    /// Bytes of its reservations.
     reserved: AtomicU64,
     /// Bytes of the messages that wait for it.
     unread: AtomicU64,
@@ -187,7 +187,7 @@ pub struct Account {
 
 impl Account {
     /// The node's budget.
-    pub fn memory(&self) -> &Arc<ClientMemory> {
+    pub fn memory(&self) -> &Arc<Ledger> {
         &self.memory
     }
 
@@ -219,11 +219,11 @@ impl Account {
         self.set_held_and_release(bytes, []);
     }
 
-    /// The same for buffers that now hold what `grants` reserved. [`ClientMemory::used`] changes in one step, so it
-    /// counts those bytes exactly once at all times. Grants of other accounts are only dropped.
-    pub fn set_held_and_release(&self, bytes: u64, grants: impl IntoIterator<Item = Grant>) {
-        let own = grants.into_iter().filter(|grant| std::ptr::eq(&*grant.account, self));
-        let released: u64 = own.map(|mut grant| std::mem::take(&mut grant.bytes)).sum();
+    /// The same for buffers that now hold what `reservations` reserved. [`Ledger::used`] changes in one step, so it
+    /// counts those bytes exactly once at all times. Reservations of other accounts are only dropped.
+    pub fn set_held_and_release(&self, bytes: u64, reservations: impl IntoIterator<Item = Reservation>) {
+        let own = reservations.into_iter().filter(|reservation| std::ptr::eq(&*reservation.account, self));
+        let released: u64 = own.map(|mut reservation| std::mem::take(&mut reservation.bytes)).sum();
         let before = self.held.swap(bytes, Ordering::Relaxed) + released;
         self.reserved.fetch_sub(released, Ordering::Relaxed);
         if before != bytes {
@@ -248,36 +248,36 @@ impl Account {
     }
 
     /// Reserves memory for a reply. `None`: try again later.
-    pub fn reserve(self: &Arc<Self>, bytes: u64) -> Option<Grant> {
+    pub fn reserve(self: &Arc<Self>, bytes: u64) -> Option<Reservation> {
         let limit = self.memory.limit();
         self.reserve_within(bytes, limit)
     }
 
-    /// The same for up to [`ClientMemory::max_reply_bytes`]. A very large reply waits until little else is in use.
-    pub(crate) fn reserve_large(self: &Arc<Self>, bytes: u64) -> Option<Grant> {
+    /// The same for up to [`Ledger::max_reply_bytes`]. A very large reply waits until little else is in use.
+    pub(crate) fn reserve_large(self: &Arc<Self>, bytes: u64) -> Option<Reservation> {
         let limit = self.memory.limit();
         self.reserve_within(bytes, limit.max(bytes.saturating_add(limit / 4)))
     }
 
-    fn reserve_within(self: &Arc<Self>, bytes: u64, limit: u64) -> Option<Grant> {
+    fn reserve_within(self: &Arc<Self>, bytes: u64, limit: u64) -> Option<Reservation> {
         let fits = |used: u64| used.checked_add(bytes).filter(|sum| *sum <= limit);
         if self.memory.used.fetch_update(Ordering::Relaxed, Ordering::Relaxed, fits).is_err() {
             self.memory.refused.fetch_add(1, Ordering::Relaxed);
             return None;
         }
-        Some(self.grant(bytes))
+        Some(self.reservation(bytes))
     }
 
     /// Counts a reply that exists already, also beyond the limit.
-    pub(crate) fn count(self: &Arc<Self>, bytes: u64) -> Grant {
+    pub(crate) fn count(self: &Arc<Self>, bytes: u64) -> Reservation {
         self.memory.used.fetch_add(bytes, Ordering::Relaxed);
-        self.grant(bytes)
+        self.reservation(bytes)
     }
 
-    fn grant(self: &Arc<Self>, bytes: u64) -> Grant {
+    fn reservation(self: &Arc<Self>, bytes: u64) -> Reservation {
         self.reserved.fetch_add(bytes, Ordering::Relaxed);
         self.update_large_count();
-        Grant { account: self.clone(), bytes, stake: Stake::default() }
+        Reservation { account: self.clone(), bytes, stake: Stake::default() }
     }
 
     fn update_large_count(&self) {
@@ -293,33 +293,33 @@ impl Account {
 
 impl Drop for Account {
     fn drop(&mut self) {
-        // Each grant refers to the account, so no reservation is left.
+        // Each reservation refers to the account, so no reservation is left.
         self.set_held(0);
     }
 }
 
 /// A reservation. Dropping it releases the bytes.
 #[derive(Debug)]
-pub struct Grant {
+pub struct Reservation {
     account: Arc<Account>,
     bytes: u64,
     stake: Stake,
 }
 
-impl Grant {
+impl Reservation {
     /// The reserved bytes.
     pub fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// Takes over another grant of the same account.
-    pub(crate) fn add(&mut self, mut other: Grant) {
+    /// Takes over another reservation of the same account.
+    pub(crate) fn add(&mut self, mut other: Reservation) {
         self.bytes += std::mem::take(&mut other.bytes);
         self.stake.add(std::mem::take(&mut other.stake));
     }
 }
 
-impl Drop for Grant {
+impl Drop for Reservation {
     fn drop(&mut self) {
         self.account.memory.gathering.release(self.stake);
         if self.bytes == 0 {
@@ -348,10 +348,10 @@ impl Drop for Unread {
 
 /// The bytes of a message that clients share. They count until it is dropped. All values are equal.
 #[derive(Default)]
-pub(crate) struct SharedBytes(OnceLock<(Arc<ClientMemory>, u64)>);
+pub(crate) struct SharedBytes(OnceLock<(Arc<Ledger>, u64)>);
 
 impl SharedBytes {
-    pub(crate) fn count_once(&self, memory: &Arc<ClientMemory>, bytes: u64) {
+    pub(crate) fn count_once(&self, memory: &Arc<Ledger>, bytes: u64) {
         self.0.get_or_init(|| {
             memory.add_messages(bytes);
             (memory.clone(), bytes)
@@ -387,20 +387,20 @@ mod tests {
 
     #[test]
     fn reservations_never_exceed_the_limit() {
-        let memory = ClientMemory::new(10 * MB);
+        let memory = Ledger::new(10 * MB);
         let (a, b) = (memory.open(), memory.open());
         a.set_held(3 * MB);
         let first = a.reserve(4 * MB).expect("there is room");
         assert!(b.reserve(4 * MB).is_none());
         assert_eq!((memory.used(), memory.refused()), (7 * MB, 1));
         drop(first);
-        assert!(b.reserve(4 * MB).is_some(), "dropping the grant releases its bytes");
+        assert!(b.reserve(4 * MB).is_some(), "dropping the reservation releases its bytes");
         assert_eq!(memory.used(), 3 * MB);
     }
 
     #[test]
     fn large_clients_wait_at_once_while_the_limit_falls_in_steps() {
-        let memory = ClientMemory::new(40 * MB);
+        let memory = Ledger::new(40 * MB);
         let client = memory.open();
         client.set_held(20 * MB);
         assert!(!client.must_wait());
@@ -412,30 +412,30 @@ mod tests {
 
     #[test]
     fn held_bytes_replace_their_grants() {
-        let memory = ClientMemory::new(10 * MB);
+        let memory = Ledger::new(10 * MB);
         let client = memory.open();
         for held in [3 * MB, 5 * MB, MB] {
-            let grants = [(); 2].map(|()| client.reserve(MB).unwrap());
-            client.set_held_and_release(held, grants);
+            let reservations = [(); 2].map(|()| client.reserve(MB).unwrap());
+            client.set_held_and_release(held, reservations);
             assert_eq!((memory.used(), client.bytes()), (held, held));
         }
     }
 
     #[test]
     fn a_closed_client_releases_all_its_memory() {
-        let memory = ClientMemory::new(10 * MB);
+        let memory = Ledger::new(10 * MB);
         let client = memory.open();
         client.set_held(MB);
-        let grant = client.reserve(MB).unwrap();
+        let reservation = client.reserve(MB).unwrap();
         drop(client);
         assert_eq!(memory.used(), 2 * MB, "the undelivered result still holds memory");
-        drop(grant);
+        drop(reservation);
         assert_eq!((memory.used(), memory.fair_share()), (0, 10 * MB));
     }
 
     #[test]
     fn small_clients_are_read_while_large_ones_wait() {
-        let memory = ClientMemory::new(8 * MB);
+        let memory = Ledger::new(8 * MB);
         let (small, large, larger) = (memory.open(), memory.open(), memory.open());
         small.set_held(1000);
         large.set_held(3 * MB);
