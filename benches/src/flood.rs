@@ -1,9 +1,9 @@
-//! The most resident memory of a full cache under long pipelines, many clients and large values.
+//! The most anonymous memory of a full cache under long pipelines, many clients and large values.
 
 use crate::findings::{Findings, Table, bold_if};
-use crate::soak::peak;
 use crate::stats::megabytes;
 use crema_tests::process::flood::{Flood, Form, full_cache_of};
+use crema_tests::process::resident::peak;
 use crema_tests::process::{Cluster, Failure, Keeps, Result};
 use std::time::Duration;
 
@@ -81,7 +81,7 @@ pub(crate) fn run(args: &Args) -> Result<Findings> {
             loads[0].map(|(name, _)| name).join("\n")
         )));
     }
-    let mut table = Table::new("Most resident MB of a node", limits.iter().map(|mb| format!("`{mb}mb`")));
+    let mut table = Table::new("Most anonymous MB of a node", limits.iter().map(|mb| format!("`{mb}mb`")));
     table.push("*Promised*", limits.iter().map(|mb| format!("{:.1}", megabytes(promised(*mb)))));
     let (bar, mut failures) = (crate::compare::progress(), Vec::new());
     bar.set_length(chosen.len() as u64);

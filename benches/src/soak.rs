@@ -524,7 +524,8 @@ fn parse_status(text: &str) -> Option<Status> {
         let value = text.lines().find_map(|line| line.strip_prefix(name))?;
         Some(value.trim().strip_suffix("kB")?.trim().parse::<u64>().ok()? * 1024)
     };
-    Some(Status { resident: field("VmRSS:")?, peak: field("VmHWM:")? })
+    // The promise does not count the code.
+    Some(Status { resident: field("RssAnon:")?, peak: field("VmHWM:")? - field("RssFile:")? })
 }
 
 /// A metric without labels.
@@ -564,7 +565,7 @@ mod tests {
 
     #[test]
     fn resident_memory_is_read() {
-        let text = "Name:\tcrema\nVmHWM:\t   30720 kB\nVmRSS:\t   20480 kB\nThreads:\t9\n";
+        let text = "Name:\tcrema\nVmHWM:\t   31744 kB\nRssFile:\t 1024 kB\nRssAnon:\t   20480 kB\nThreads:\t9\n";
         assert_eq!(parse_status(text), Some(Status { resident: 20 << 20, peak: 30 << 20 }));
         assert_eq!(parse_status("Name:\tcrema\n"), None);
     }

@@ -164,7 +164,7 @@ pub mod metrics {
 #[doc(hidden)]
 #[deprecated(note = "use `CacheConfig::with_max_memory`")]
 pub mod pressure {
-    pub use crate::node::memory::Pressure;
+    pub use crema_shard::memory::Pressure;
 }
 
 #[doc(hidden)]

@@ -66,6 +66,7 @@ mod embed;
 mod error;
 mod http;
 mod import;
+mod memory;
 mod net;
 pub mod node;
 mod observe;
@@ -75,7 +76,6 @@ mod key_text;
 #[doc(hidden)]
 pub mod peers;
 mod program;
-mod resident;
 // Deprecated for other crates.
 #[doc(hidden)]
 pub mod resp;

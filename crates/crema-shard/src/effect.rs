@@ -185,7 +185,7 @@ impl Delivery {
     pub fn count(&self, account: &Arc<Account>) -> Unread {
         let size = self.size() as u64;
         let Content::Message(message) = &self.content else { return account.add_unread(size, size) };
-        message.memory.count_once(account.memory(), size + size_of::<Message>() as u64);
+        message.memory.count_once(account.ledger(), size + size_of::<Message>() as u64);
         account.add_unread(size, DELIVERY_BYTES as u64)
     }
 }

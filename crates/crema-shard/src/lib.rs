@@ -17,6 +17,7 @@
 //!   links/      peers, paths, heartbeats and flow control
 //!   compat/     protocols that only clusters with an earlier version use
 //!   cluster/    the cluster's table, and pure functions of it
+//!   memory/     the ledger of all memory beside the data
 //!   *.rs        what several of them share: inputs, effects, messages, the routing view
 //! ```
 //!

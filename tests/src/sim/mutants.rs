@@ -260,8 +260,10 @@ pub const HUNTS: [Hunt; 79] = [
 ];
 
 /// Random faults seldom meet these. A scenario or a schedule finds each.
-pub const IN_SCENARIOS: [Mutant; 60] = [
+pub const IN_SCENARIOS: [Mutant; 62] = [
     Mutant::SilentMessageLoss,
+    Mutant::StarvedRequest,
+    Mutant::LeakedReservation,
     Mutant::SenderGoesOnSilently,
     Mutant::BacklogByArrival,
     Mutant::DropHaltsNothing,

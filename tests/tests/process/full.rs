@@ -151,7 +151,7 @@ fn a_client_that_does_not_read_gives_way_to_a_reply_from_several_shards() {
     stalled.send(b"GET large\r\n").unwrap();
     let fields = ["mem_clients_normal", "crema_mem_clients_limit"];
     eventually("an unread reply on a full node", PATIENCE, || match fields.map(|name| info(&mut reader, name) / MB) {
-        [held, limit] if held >= 4 && limit <= 44 => Ok(()),
+        [held, limit] if held >= 4 && limit <= 56 => Ok(()),
         now => Err(Failure::new(format!("{now:?} MB"))),
     })
     .unwrap();

@@ -96,6 +96,10 @@ pub enum Mutant {
     DropHaltsNothing,
     /// A new leader does not report the messages that the last one has not delivered.
     SilentMessageLoss,
+    /// A client with further replies keeps its turn for memory.
+    StarvedRequest,
+    /// A dropped reservation keeps its bytes of the pool.
+    LeakedReservation,
     /// A sender acknowledges messages without a node, before that can know of it.
     SenderGoesOnSilently,
     /// After a stall, a leader takes the waiting writes in the order of their arrival.
@@ -288,7 +292,7 @@ pub enum Mutant {
 
 impl Mutant {
     /// All faults.
-    pub const ALL: [Mutant; 139] = [
+    pub const ALL: [Mutant; 141] = [
         Mutant::AckBeforeApply,
         Mutant::ReusedReadContext,
         Mutant::PersistAfterSend,
@@ -334,6 +338,8 @@ impl Mutant {
         Mutant::WriteAfterDrop,
         Mutant::DropHaltsNothing,
         Mutant::SilentMessageLoss,
+        Mutant::StarvedRequest,
+        Mutant::LeakedReservation,
         Mutant::SenderGoesOnSilently,
         Mutant::BacklogByArrival,
         Mutant::LeaseReadOvertakes,

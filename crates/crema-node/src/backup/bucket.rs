@@ -7,8 +7,9 @@ mod tests;
 mod variables;
 
 use super::store::{Store, Upload};
-use crate::resident::CLAIMS;
+use crate::memory::worker;
 use bytes::Bytes;
+use crema_shard::memory::Cost;
 use errors::explain;
 use object_store::aws::AmazonS3;
 use object_store::list::{PaginatedListOptions, PaginatedListStore};
@@ -153,7 +154,7 @@ impl Write for NewObject {
         }
         if self.part.is_empty() {
             // Eviction makes room for the part. Its bytes then count as resident.
-            drop(CLAIMS.wait_for(self.room() as u64));
+            drop(worker::reserve(Cost::of_value(self.room() as u64)));
         }
         let len = bytes.len().min(self.room());
         self.part.extend_from_slice(&bytes[..len]);

@@ -1,6 +1,8 @@
 //! How the program gets memory from the system.
 
-use crate::resident::{self, CLAIMS};
+use crate::memory::resident;
+use crema_shard::Ledger;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 /// If it is set, mimalloc decides about pages of 2 MiB.
@@ -19,6 +21,17 @@ const SHORT_RETURN_INTERVAL: Duration = Duration::from_millis(2);
 
 /// mimalloc with limited memory: return free memory at once, not after 1 s, and use no 2 MiB pages.
 const WITH_LIMIT: [(&str, &str); 2] = [(DELAY_VARIABLE, "0"), (HUGE_PAGES_VARIABLE, "0")];
+
+/// Of the node that has this process, and so its allocator, for itself.
+static LEDGER: OnceLock<Arc<Ledger>> = OnceLock::new();
+
+pub(super) fn serve(ledger: &Arc<Ledger>) {
+    LEDGER.get_or_init(|| ledger.clone());
+}
+
+fn limited() -> Option<&'static Arc<Ledger>> {
+    LEDGER.get().filter(|ledger| ledger.plan().is_some())
+}
 
 /// Restarts the program with [`WITH_LIMIT`] in the environment, because mimalloc reads it before `main`.
 pub(super) fn tune_for_limit() {
@@ -46,7 +59,7 @@ fn restart_with(variables: &[(&str, &str)]) {
 pub(super) async fn follow_size_and_limit() {
     let (mut is_large, mut returning) = (false, None::<std::thread::JoinHandle<()>>);
     loop {
-        let is_limited = CLAIMS.limit().is_some();
+        let is_limited = limited().is_some();
         is_large = is_large || resident::bytes().is_none_or(|bytes| bytes >= HUGE_PAGES_FROM_BYTES);
         allow_huge_pages(is_large && !is_limited);
         returning.take_if(|thread| thread.is_finished());
@@ -62,10 +75,10 @@ pub(super) async fn follow_size_and_limit() {
 /// mimalloc returns all free pages when an allocation fails, and has no other safe call for that. It also visits the
 /// pages of the calling thread, so this needs a thread without data.
 fn return_pages_while_limited() {
-    while CLAIMS.limit().is_some() {
+    while let Some(ledger) = limited() {
         let mut impossible = Vec::<u8>::new();
         std::hint::black_box((impossible.try_reserve_exact(usize::MAX / 4).is_ok(), &impossible));
-        std::thread::sleep(if CLAIMS.recent() > 0 { SHORT_RETURN_INTERVAL } else { RETURN_INTERVAL });
+        std::thread::sleep(if ledger.demand() > 0 { SHORT_RETURN_INTERVAL } else { RETURN_INTERVAL });
     }
 }
 

@@ -215,6 +215,7 @@ pub async fn run(args: &StartArgs) -> Result<(), CliError> {
         _ = stops.next() => return Ok(()),
     }
     let node = Node::start(settings.node).await?;
+    super::allocator::serve(node.client().memory());
     if let Some(parent) = &mut stops.parent {
         parent.inform(node.end_reports());
     }

@@ -9,7 +9,7 @@ use arc_swap::ArcSwap;
 use crema_core::MonoTime;
 use crema_shard::{ClientRequest, ConnId, Ledger, RoutingView, Token, WaitSignal};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Weak};
 
 /// Ended connections. They bypass the channel, so that the driver drops them before their queued requests.
 #[derive(Debug, Default)]
@@ -86,6 +86,17 @@ impl WaitHandle {
         self.closed.signals.lock().expect("no panic while held").push((self.conn, self.token, signal));
         // If the channel is full, the driver is awake and takes the signal in its next round.
         let _ = self.inputs.try_send(Input::Client(ClientInput::Closed));
+    }
+}
+
+/// A request waits for memory in its connection, and a reply in the host.
+struct TurnWaker(Weak<Outbox>, Inputs);
+
+impl std::task::Wake for TurnWaker {
+    fn wake(self: Arc<Self>) {
+        self.0.upgrade().inspect(|outbox| outbox.wake());
+        // If the channel is full, the driver is awake.
+        let _ = self.1.try_send(Input::Client(ClientInput::Requests(Vec::new())));
     }
 }
 
@@ -168,6 +179,7 @@ impl Client {
     pub async fn open(&self) -> Result<OpenConn, Stopped> {
         let id = ConnId(self.next_conn.fetch_add(1, Ordering::Relaxed));
         let outbox = Arc::new(Outbox::new(self.memory.open()));
+        outbox.account().wake_with(Arc::new(TurnWaker(Arc::downgrade(&outbox), self.inputs.clone())).into());
         self.inputs.send_async(Input::Client(ClientInput::Open(id, outbox.clone()))).await?;
         Ok(OpenConn { id, outbox, client: self.clone() })
     }

@@ -198,8 +198,8 @@ impl Driver {
     ) -> io::Result<(DriverHandle, DriverOutputs)> {
         let (events, event_receiver) = mpsc::channel(EVENT_QUEUE);
         let view = Arc::new(ArcSwap::new(view));
-        let client = Client::new(sender.clone(), view.clone(), memory);
-        let looper = Loop::new(host, peers, (sender.clone(), inputs), events.clone(), new_engine)?;
+        let client = Client::new(sender.clone(), view.clone(), memory.clone());
+        let looper = Loop::new(host, peers, (sender.clone(), inputs), events.clone(), new_engine, memory)?;
         let apply_threads = Some(apply_threads::ApplyThreads::new(apply_threads, sender.clone(), looper.stats.clone()));
         let looper = Loop { apply_threads, storage, view, on_view, closed: client.closed().clone(), ..looper };
         let (feed, stats) = (looper.led.clone(), looper.stats.clone());
@@ -312,6 +312,7 @@ impl<E: HostInterface> Loop<E> {
         (sender, inputs): (Inputs, Receiver<Input>),
         events: mpsc::Sender<NodeEvent>,
         new_engine: NewEngine,
+        ledger: Arc<Ledger>,
     ) -> io::Result<Self> {
         sender.reads_streams.store(true, Ordering::Relaxed);
         Ok(Loop {
@@ -322,9 +323,9 @@ impl<E: HostInterface> Loop<E> {
             inputs,
             storage: None,
             garbage: Garbage::start()?,
-            tasks: tasks::Tasks::new(sender.clone()),
+            tasks: tasks::Tasks::new(sender.clone(), ledger.clone()),
             apply_threads: None,
-            workers: Workers::new(new_engine, sender),
+            workers: Workers::new(new_engine, sender, ledger),
             view: Arc::default(),
             on_view: None,
             stats: Arc::default(),

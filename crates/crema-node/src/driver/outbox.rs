@@ -45,7 +45,7 @@ impl Outbox {
         Outbox { done, is_woken, waker, gets_messages, account, closed, slow, postponed }
     }
 
-    fn wake(&self) {
+    pub(super) fn wake(&self) {
         self.is_woken.store(true, Ordering::Release);
         self.waker.wake();
     }
@@ -110,7 +110,7 @@ impl Outbox {
             self.mark_slow();
         }
         self.wake();
-        self.account.memory().messages() > self.account.memory().max_messages()
+        self.account.ledger().messages() > self.account.ledger().max_messages()
     }
 
     fn mark_slow(&self) {
@@ -169,7 +169,7 @@ pub(super) fn dismiss_slowest<'o>(all: impl Iterator<Item = &'o Outbox>) -> Opti
     // A connection holds the message that it is writing until it has ended.
     let (mut leaving, mut reached) = (0, None);
     for outbox in behind {
-        let memory = outbox.account.memory();
+        let memory = outbox.account.ledger();
         if memory.messages() <= memory.max_messages() + leaving {
             break;
         }

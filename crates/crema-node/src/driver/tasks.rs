@@ -1,9 +1,10 @@
 //! Threads for the tasks of long requests. They are apart from those of scripts, because reads can wait for a task.
 
 use crate::driver::{Input, Inputs};
-use crate::resident::{CLAIMS, gate_scratch_memory};
+use crate::memory::worker;
 use crema_core::task::Runner;
 use crema_shard::TaskId;
+use crema_shard::memory::{Cost, Ledger};
 use crossbeam::channel::{Receiver, Sender, unbounded};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -24,11 +25,12 @@ pub(super) struct Tasks {
     unfinished: Arc<AtomicUsize>,
     threads: usize,
     results: Inputs,
+    ledger: Arc<Ledger>,
 }
 
 impl Tasks {
-    pub(super) fn new(results: Inputs) -> Tasks {
-        Tasks { queue: unbounded(), unfinished: Arc::default(), threads: 0, results }
+    pub(super) fn new(results: Inputs, ledger: Arc<Ledger>) -> Tasks {
+        Tasks { queue: unbounded(), unfinished: Arc::default(), threads: 0, results, ledger }
     }
 
     pub(super) fn start(&mut self, tasks: &mut Vec<Task>) {
@@ -47,16 +49,17 @@ impl Tasks {
 
     fn add_thread(&mut self) {
         let (queue, unfinished, results) = (self.queue.1.clone(), self.unfinished.clone(), self.results.clone());
+        let ledger = self.ledger.clone();
         let work = move || {
             // Other systems would slow down the whole process. If it fails, only short requests wait longer.
             #[cfg(target_os = "linux")]
             let _ = rustix::process::nice(NICENESS);
             for (id, runner) in queue {
-                gate_scratch_memory(matches!(id, TaskId::LongRead(_)));
-                let claim = CLAIMS.wait_for(runner.needed_bytes());
+                worker::begin(&ledger, matches!(id, TaskId::LongRead(_)));
+                let reservation = worker::reserve(Cost::of_value(runner.needed_bytes()));
                 // The owner of the task finds no result after a panic.
                 let _ = catch_unwind(AssertUnwindSafe(|| runner.run()));
-                drop(claim);
+                drop(reservation);
                 unfinished.fetch_sub(1, AcqRel);
                 // An error means that the node stops.
                 let _ = results.send(Input::TaskDone(id));

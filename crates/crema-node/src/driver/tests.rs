@@ -376,7 +376,8 @@ fn after_a_dropped_frame_the_rest_of_the_round_is_dropped_too() {
     let (_, link) = up(2, &tight);
     let (events, _receiver) = mpsc::channel(1);
     let mut looper =
-        Loop::new(Fake::default(), Box::new(FakePeers::default()), input_channel(), events, engine()).unwrap();
+        Loop::new(Fake::default(), Box::new(FakePeers::default()), input_channel(), events, engine(), memory())
+            .unwrap();
     looper.peer_connections.insert(NodeId(2), PeerConnection { link: link.clone(), unflushed: Default::default() });
     for body in ["a", "b", "c"] {
         looper.send(send(2, Channel::Data, body));

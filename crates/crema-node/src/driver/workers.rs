@@ -6,11 +6,12 @@
 
 use crate::clock;
 use crate::driver::{Input, Inputs};
+use crate::memory::worker::{self, MemoryStops};
 use crate::net::log_limit::LogLimit;
-use crate::resident::{CLAIMS, MemoryStops};
 use crema_core::MonoTime;
 use crema_core::job::{Answer, Engine, Job, Question, Shards, Stop, StopSignal};
 use crema_shard::JobId;
+use crema_shard::memory::{Cost, Ledger};
 use std::cell::Cell;
 use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -51,6 +52,7 @@ struct Shared {
     answered: Condvar,
     new_engine: NewEngine,
     results: Inputs,
+    ledger: Arc<Ledger>,
 }
 
 #[derive(Default)]
@@ -76,9 +78,9 @@ struct Running {
 }
 
 impl Workers {
-    pub(super) fn new(new_engine: NewEngine, results: Inputs) -> Workers {
+    pub(super) fn new(new_engine: NewEngine, results: Inputs, ledger: Arc<Ledger>) -> Workers {
         let (state, wake, answered) = Default::default();
-        let shared = Arc::new(Shared { state, wake, answered, new_engine, results });
+        let shared = Arc::new(Shared { state, wake, answered, new_engine, results, ledger });
         Workers { shared, has_waiting: false, woken: MonoTime(0), looked: MonoTime(0), log: LogLimit::default() }
     }
 
@@ -171,7 +173,7 @@ impl Shared {
     }
 
     fn work(self: Arc<Self>) {
-        crate::resident::gate_scratch_memory(false);
+        worker::begin(&self.ledger, false);
         let mut engine = (self.new_engine)();
         let step = Arc::new(AtomicU64::new(0));
         while let Some((id, job)) = self.next_job(&step) {
@@ -184,11 +186,11 @@ impl Shared {
                 has_lacked_memory: Cell::default(),
                 step: step.clone(),
             });
-            // Only the node of its client has claimed memory for it so far.
-            let is_large = job.uploaded_bytes() > CLAIMS.large_bytes() && job.runs_scripts();
-            let claim = is_large.then(|| CLAIMS.wait_for_script(job.uploaded_bytes()));
+            // Only the node of its client has reserved memory for it so far.
+            let is_large = job.uploaded_bytes() > 0 && job.runs_scripts();
+            let reservation = is_large.then(|| worker::reserve(Cost::of_script(job.uploaded_bytes())));
             let result = catch_unwind(AssertUnwindSafe(|| job.run(engine.as_mut(), host.clone()))).ok();
-            drop(claim);
+            drop(reservation);
             if host.has_lacked_memory.get() == Some(false) && result.as_ref().is_some_and(|done| done.requests > 0) {
                 self.lock().memory_stops.forget(id.shard);
             }
@@ -244,11 +246,9 @@ impl Shards for HostOfJob {
     }
 
     fn lacks_memory(&self, scratch_bytes: u64) -> bool {
-        scratch_bytes > CLAIMS.large_bytes() && {
-            let lacks = CLAIMS.lacks_for_job(scratch_bytes);
-            self.has_lacked_memory.set(self.has_lacked_memory.get().max(Some(lacks)));
-            lacks && self.shared.lock().memory_stops.allow(self.id.shard, clock::mono().since(self.began))
-        }
+        let lacks = worker::lacks_room_for_job(scratch_bytes);
+        self.has_lacked_memory.set(self.has_lacked_memory.get().max(lacks));
+        lacks == Some(true) && self.shared.lock().memory_stops.allow(self.id.shard, clock::mono().since(self.began))
     }
 
     fn ask(&self, question: Question) -> Option<Answer> {

@@ -3,9 +3,8 @@
 use super::Done;
 use super::client::{Value, field};
 use super::cluster::Cluster;
-use crate::resident::CLIENT_PARTS;
 use crema_core::limits::{MAX_KEY_BYTES, MAX_REQUEST_BYTES};
-use crema_shard::Ledger;
+use crema_shard::memory::plan::{self, Plan};
 
 /// For the words of RESTORE around a payload.
 const COMMAND_BYTES: usize = MAX_KEY_BYTES + 128;
@@ -32,8 +31,8 @@ impl Memory {
         let data_field =
             if field(&info, "used_memory_dataset").is_some() { "used_memory_dataset" } else { "used_memory" };
         let (most_bytes, used_bytes) = (memory / 4 * 3, number(data_field).unwrap_or(0));
-        let request_bytes = Ledger::new(for_clients).max_request_bytes();
-        let when_full = Ledger::new(memory / CLIENT_PARTS).max_request_bytes();
+        let request_bytes = plan::request_bytes(for_clients);
+        let when_full = plan::request_bytes(Plan { max_memory: memory }.pool_beside(u64::MAX));
         let whole_bytes = request_bytes.min(when_full) - COMMAND_BYTES;
         Ok(Memory { most_bytes, used_bytes, request_bytes, whole_bytes })
     }

@@ -2,11 +2,13 @@
 
 use crate::driver::client::Client;
 use crate::driver::data_on_disk::BeforeRead;
-use crate::node::memory::{BURST_BYTES, CHECK_INTERVAL};
-use crate::resident::{self, BASE, CLAIMS};
+use crate::memory::resident;
+use crate::node::memory::CHECK_INTERVAL;
 use crate::resp::FrontConfig;
 use crema_core::StateMachine;
 use crema_core::store::CompactionPass;
+use crema_shard::Ledger;
+use crema_shard::memory::plan::{BURST_BYTES, PROGRAM_BYTES};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -38,24 +40,25 @@ struct Measure {
     waste: u64,
     /// The limit, or the data. It is less while a large request needs room.
     scale: u64,
-    /// See [`is_tight`].
+    /// The process is close to its promised memory.
     is_tight: bool,
 }
 
 impl Measure {
     fn now(client: &Client, front: &FrontConfig) -> Option<Measure> {
         let data = client.view().data_bytes();
-        let others = front.ledger.used() + front.lua_bytes.load(Relaxed) as u64 + BASE;
-        Measure::of(data, others, front.node_memory())
+        let others = front.ledger.used() + front.lua_bytes.load(Relaxed) as u64 + PROGRAM_BYTES;
+        let measure = Measure::of(data, others, front.node_memory())?;
+        // A large request needs the memory of the keys that were evicted for it.
+        let scale = if front.ledger.demand() > measure.scale / 6 { measure.scale / 3 } else { measure.scale };
+        Some(Measure { scale, is_tight: front.ledger.lacks(BURST_BYTES / 2), ..measure })
     }
 
     /// `limit` is 0 without one.
     fn of(data: u64, others: u64, limit: u64) -> Option<Measure> {
-        let waste = resident::counted()?.saturating_sub(data + others);
+        let waste = resident::anonymous()?.saturating_sub(data + others);
         let scale = if limit > 0 { limit } else { data.max(LEAST_SCALE) };
-        // A claim needs the memory of the keys that were evicted for it.
-        let is_claimed = CLAIMS.recent() > scale / 6;
-        Some(Measure { data, waste, scale: if is_claimed { scale / 3 } else { scale }, is_tight: is_tight() })
+        Some(Measure { data, waste, scale, is_tight: false })
     }
 
     fn is_wasteful(&self) -> bool {
@@ -63,19 +66,14 @@ impl Measure {
     }
 }
 
-/// Whether the process is close to its promised memory.
-fn is_tight() -> bool {
-    CLAIMS.lacks(BURST_BYTES / 2)
+fn turn(ledger: &Ledger) -> Duration {
+    TURNS.into_iter().find(|(room, _)| ledger.lacks(*room)).map_or(Duration::ZERO, |(_, turn)| turn)
 }
 
-fn turn() -> Duration {
-    TURNS.into_iter().find(|(room, _)| CLAIMS.lacks(*room)).map_or(Duration::ZERO, |(_, turn)| turn)
-}
-
-async fn next_check() {
-    let interval = match CLAIMS.limit() {
+async fn next_check(ledger: &Ledger) {
+    let interval = match ledger.plan() {
         None => RETURN_PERIOD,
-        Some(_) if CLAIMS.fits(BURST_BYTES) => CHECK_INTERVAL,
+        Some(_) if !ledger.lacks(BURST_BYTES) => CHECK_INTERVAL,
         Some(_) => SHORT_INTERVAL,
     };
     tokio::time::sleep(interval).await;
@@ -108,7 +106,7 @@ pub(super) async fn compact_when_wasteful(client: Client, front: Arc<FrontConfig
     let mut left = Left::new();
     let mut returned = Instant::now();
     loop {
-        next_check().await;
+        next_check(&front.ledger).await;
         if returned.elapsed() >= RETURN_PERIOD || Measure::now(&client, &front)?.is_wasteful() {
             returned = Instant::now();
             return_free_pages();
@@ -116,7 +114,7 @@ pub(super) async fn compact_when_wasteful(client: Client, front: Arc<FrontConfig
         let (before, began) = (Measure::now(&client, &front)?, Instant::now());
         if left.is_due(before, began) {
             compact(&client, &front).await;
-            next_check().await;
+            next_check(&front.ledger).await;
             return_free_pages();
             let (after, took) = (Measure::now(&client, &front)?, began.elapsed());
             tracing::debug!(before = before.waste, after = after.waste, ?took, "compacted the keys");
@@ -129,13 +127,14 @@ pub(super) async fn compact_when_wasteful(client: Client, front: Arc<FrontConfig
 }
 
 async fn compact(client: &Client, front: &FrontConfig) {
-    let mut turn_ends = Instant::now() + turn();
+    let mut turn_ends = Instant::now() + turn(&front.ledger);
     for mut pass in CompactionPass::all() {
         // Another thread must free a replica that is removed meanwhile.
         let replicas = Vec::from_iter(client.view().own_replicas().map(Arc::downgrade));
         let limit = front.node_memory();
         let is_urgent = limit > 0
-            && resident::counted().is_some_and(|resident| resident + CLAIMS.recent() > limit + BASE - limit / 4);
+            && resident::anonymous()
+                .is_some_and(|resident| resident + front.ledger.demand() > limit + PROGRAM_BYTES - limit / 4);
         for replica in replicas {
             while replica.upgrade().is_some_and(|replica| pass.step(&replica.table())) {
                 match is_urgent {
@@ -143,14 +142,14 @@ async fn compact(client: &Client, front: &FrontConfig) {
                     true => tokio::task::yield_now().await,
                     false => tokio::time::sleep(PAUSE).await,
                 }
-                turn_ends = Instant::now() + turn();
+                turn_ends = Instant::now() + turn(&front.ledger);
             }
         }
         drop(pass);
         return_free_pages();
         if Instant::now() >= turn_ends {
             tokio::task::yield_now().await;
-            turn_ends = Instant::now() + turn();
+            turn_ends = Instant::now() + turn(&front.ledger);
         }
     }
 }
@@ -169,13 +168,13 @@ pub(super) fn during_restart(limit: u64) -> BeforeRead {
 fn compact_if_due(states: &[&StateMachine], limit: u64, left: &mut Left) -> Option<()> {
     let (data, began) = (states.iter().map(|state| state.bytes()).sum(), Instant::now());
     return_free_pages();
-    if left.is_due(Measure::of(data, BASE, limit)?, began) {
+    if left.is_due(Measure::of(data, PROGRAM_BYTES, limit)?, began) {
         for mut pass in CompactionPass::all() {
             states.iter().for_each(|state| while pass.step(state.table()) {});
             drop(pass);
             return_free_pages();
         }
-        let waste = Measure::of(data, BASE, limit)?.waste;
+        let waste = Measure::of(data, PROGRAM_BYTES, limit)?.waste;
         *left = Left { data, waste, ended: Instant::now(), took: began.elapsed() };
     }
     Some(())

@@ -38,8 +38,8 @@ use crate::node::directories::{open_state, open_storage, random};
 use crate::node::gossip::{GossipContext, Membership};
 use crate::node::status::{DRIVER_ANSWER, Watch};
 use crate::node::tasks::{
-    KEY_FILE_CHECK_INTERVAL, follow_callers, follow_events, follow_memory, follow_sentinels, follow_shared,
-    superseded_timeout, watch_registration,
+    KEY_FILE_CHECK_INTERVAL, follow_callers, follow_events, follow_sentinels, follow_shared, superseded_timeout,
+    watch_registration,
 };
 use crate::observe::cluster::Cluster;
 use crate::peers::end_report::EndReports;
@@ -77,7 +77,7 @@ pub(crate) mod config;
 mod copies;
 pub(crate) mod directories;
 pub(crate) mod gossip;
-pub(crate) mod memory;
+mod memory;
 mod observer;
 mod parts;
 mod restore;

@@ -1,19 +1,19 @@
 //! The task that measures this node once a second, and exchanges reports with the others. It also updates the numbers
 //! of INFO. See [`crate::observe`].
 
-use super::{Watch, memory};
+use super::Watch;
 use crate::clock;
 use crate::disk::LogStats;
 use crate::driver::Input;
 use crate::http::source::{AdminSource, not_ready};
 use crate::import::{PAUSE_LEASE, PAUSE_RENEWAL};
 use crate::key_text::readable;
+use crate::memory::resident;
 use crate::observe::expiry::CertificateExpiry;
 use crate::observe::key_counts::{count_keys, sum_of_counts};
 use crate::observe::overview::{CrossShardLoad, CrossShardScriptRow, Event, EventKind, Point, Process, ShardLoad};
 use crate::observe::problems::{self, Finding, Problems, counted, is_live};
 use crate::observe::report::{Appendix, Report, types_led};
-use crate::resident;
 use crate::resp::FrontConfig;
 use crate::resp::shared::stats::Counts;
 use crema_core::job::CrossShardScript;
@@ -49,7 +49,7 @@ pub(super) async fn observe(
     log: Option<Arc<LogStats>>,
     expiry: CertificateExpiry,
 ) {
-    front.stats.data.machine.store(memory::machine().unwrap_or(0), Relaxed);
+    front.stats.data.machine.store(crate::memory::machine::bytes().unwrap_or(0), Relaxed);
     let mut observer = Observer { watch: watch.clone(), front, log, expiry, state: State::default() };
     observer.state.totals.at = clock::mono();
     let text = format!("Node {} has started.", observer.front.node);

@@ -18,7 +18,6 @@ use crate::import::input::shown;
 use crate::import::memory::Memory;
 use crate::import::restore::{Content, Restore};
 use crate::import::{Done, failed, now_ms};
-use crate::node::memory;
 use crate::resp::server::ProgramListener;
 use crate::setting_names::OF_CLUSTER;
 use crate::units;
@@ -228,7 +227,7 @@ impl Attempt {
             }
         }
         if let Some((name, value)) = limit {
-            let machine = memory::machine().unwrap_or(u64::MAX);
+            let machine = crate::memory::machine::bytes().unwrap_or(u64::MAX);
             let bytes = value.parse::<u64>().ok().map(|bytes| if bytes == 0 { machine } else { bytes });
             if bytes.is_some_and(|bytes| {
                 bytes <= machine

@@ -10,7 +10,6 @@
 use super::threads;
 use super::*;
 use crate::driver::{DriverOutputs, LedReceiver};
-use crate::resident;
 use crate::resp::listener::SocketFile;
 use std::os::unix::net::UnixListener;
 
@@ -226,10 +225,7 @@ impl Core {
             None => (None, stored.state_dir.map(|dir| Arc::new(Mutex::new(dir)))),
         };
         let log_stats = storage.as_ref().and_then(Storage::log_stats);
-        let clients = Ledger::new(match config.memory.max_memory {
-            0 => memory::for_clients_unlimited(),
-            limit => memory::for_clients(limit, resident::counted().unwrap_or(limit), 0),
-        });
+        let clients = Ledger::new(memory::pool(config.memory.max_memory, 0));
         let front = Arc::new(front_config(config, certificates.tls.clone(), clients.clone(), entropy()?));
         front.evaluated.compiler.get_or_init(|| crate::script::compiles);
         let book = Arc::new(Mutex::new(AddressBook::new(config.gossip.auto_add_peers)));
@@ -364,7 +360,7 @@ impl Core {
         let mut tasks = vec![
             tokio::spawn(observer::observe(watch.clone(), front.clone(), self.log_stats.clone(), expiry)),
             tokio::spawn(follow_callers(self.book.clone(), self.peers.clone())),
-            tokio::spawn(follow_memory(config.bound_resident.then(|| driver.clone()), front.clone())),
+            tokio::spawn(memory::follow(config.bound_resident.then(|| driver.clone()), front.clone())),
             tokio::spawn(crate::backup::directory::schedule(front.backups.clone(), driver.client())),
             tokio::spawn(crate::backup::copied_clusters::watch(front.backups.clone(), driver.client())),
             tokio::spawn(follow_shared(front.clone())),

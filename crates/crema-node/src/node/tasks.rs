@@ -1,23 +1,16 @@
-//! Background tasks of a node: incoming peers, files with keys, driver events, registration, settings and memory.
+//! Background tasks of a node: incoming peers, files with keys, driver events, registration and settings.
 
 use super::Watch;
 use crate::disk::{self, DataDir};
-use crate::driver::{DriverHandle, Input, NodeEvent};
+use crate::driver::NodeEvent;
 use crate::node::address_book::{AddressBook, update_addresses};
 use crate::node::config::GossipTuning;
 use crate::node::copies::{FORK_REMEDY, REMEDY};
 use crate::node::gossip::Membership;
-use crate::node::memory;
-use crate::node::memory::Pressure;
 use crate::peers::PeersHandle;
-use crate::resident::{self, CLAIMS};
 use crate::resp::FrontConfig;
 use crate::setting_names;
-use crema_core::store::Table;
-use crema_shard::cluster::budget::data_limit;
 use crema_shard::cluster::table::NO_INCARNATION;
-use crema_shard::limits::WHOLE_SHARE;
-use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::sync::mpsc;
@@ -259,86 +252,4 @@ pub(super) async fn follow_shared(front: Arc<FrontConfig>) {
             return;
         }
     }
-}
-
-/// Runs [`follow_resident`] with the present limit.
-pub(super) async fn follow_memory(driver: Option<DriverHandle>, front: Arc<FrontConfig>) {
-    let (mut changed, clients) = (front.live.changed.subscribe(), &front.ledger);
-    let mut has_changed = false;
-    loop {
-        let limit = front.node_memory();
-        let pressure = if has_changed { Pressure::after_change(limit) } else { Pressure::new(limit) };
-        has_changed = true;
-        let follow = async {
-            if limit > 0 {
-                follow_resident(driver.clone(), &front, limit, pressure).await;
-            }
-            std::future::pending().await
-        };
-        tokio::select! {
-            () = follow => {}
-            _ = changed.wait_for(|()| front.node_memory() != limit) => {}
-        }
-        if front.node_memory() == 0 {
-            clients.set_limit(memory::for_clients_unlimited());
-        }
-        front.stats.data.lost_share.store(0, Relaxed);
-        if let Some(driver) = &driver {
-            CLAIMS.update(0, 0);
-            // It fails only if the node stops.
-            let _ = driver.send(Input::MemoryShare(WHOLE_SHARE)).await;
-        }
-    }
-}
-
-/// Limits the memory for clients and, with a `driver`, for data: see [`Pressure`].
-async fn follow_resident(driver: Option<DriverHandle>, front: &FrontConfig, limit: u64, mut pressure: Pressure) {
-    let clients = &front.ledger;
-    let (mut sent, mut is_first) = (WHOLE_SHARE, true);
-    loop {
-        if !std::mem::take(&mut is_first) {
-            crate::clock::next_multiple_of(memory::CHECK_INTERVAL).await;
-        }
-        // Reads /proc, so it does not wait for a disk.
-        let Some(resident) = resident::counted() else { return };
-        clients.approach(memory::for_clients(limit, resident + pressure.given_up() + CLAIMS.recent(), clients.used()));
-        let Some(driver) = &driver else { continue };
-        if !CLAIMS.fits(memory::BURST_BYTES) {
-            clients.slow_down((limit / crate::resident::CLIENT_PARTS / 3).max(memory::LEAST_CLIENT_BYTES));
-        }
-        let share = pressure.look(resident);
-        if share == pressure.least_share() && sent > share {
-            tracing::warn!(
-                resident,
-                limit,
-                "memory use stays above max_memory with the least memory for data: raise max_memory"
-            );
-        }
-        let least = pressure.least_share() - pressure.least_share() / 4;
-        let share = share.min(share_beside_claims(driver, front, limit, sent < WHOLE_SHARE).max(least));
-        if share != sent {
-            tracing::debug!(share, resident, "the memory share for data has changed, in parts of {WHOLE_SHARE}");
-            if driver.send(Input::MemoryShare(share)).await.is_err() {
-                return;
-            }
-            sent = share;
-            front.stats.data.lost_share.store((WHOLE_SHARE - share).into(), Relaxed);
-        }
-    }
-}
-
-/// Also reports to [`CLAIMS`] what eviction cannot free.
-fn share_beside_claims(driver: &DriverHandle, front: &FrontConfig, limit: u64, has_given_way: bool) -> u8 {
-    let policy = front.memory().eviction;
-    let fixed = |table: &Table| match policy {
-        None => table.bytes(),
-        Some(policy) if policy.only_expiring() => table.bytes().saturating_sub(table.expiring().1),
-        Some(_) => 0,
-    };
-    let view = driver.client().view();
-    CLAIMS.update(limit, view.own_replicas().map(|replica| fixed(&replica.table())).sum());
-    let part = (data_limit(limit) / u64::from(WHOLE_SHARE)).max(1);
-    // A smaller share also lowers the limits of transactions. So a node with little data keeps all of it.
-    let gives_way = policy.is_some() && (has_given_way || view.data_bytes() > CLAIMS.for_data() / 2);
-    if gives_way { (CLAIMS.for_data() / part).min(WHOLE_SHARE.into()) as u8 } else { WHOLE_SHARE }
 }

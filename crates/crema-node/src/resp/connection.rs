@@ -17,7 +17,6 @@ pub(super) mod decode;
 mod gets;
 pub(super) mod inflight;
 mod input;
-mod large_request;
 mod link;
 mod output;
 mod phase;
@@ -27,6 +26,7 @@ mod queue;
 mod read_ahead;
 mod replying;
 mod resending;
+mod reserved;
 pub(crate) mod script_errors;
 mod sync;
 mod upkeep;
@@ -41,20 +41,20 @@ use crate::resp::client::{ClientState, Sends};
 use crate::resp::shared::CLOSING;
 use crate::resp::shared::diagnostics::monitor::Monitor;
 use crate::resp::shared::stats::Tally;
-use crate::resp::shortage::Permission;
 use crate::resp::stream::{ClientStream, is_refusal};
 use crate::resp::transport::{Reader, Transport, Writer};
 use crate::users::Account;
 use blocked::{Blocked, READ_AHEAD_BYTES};
 use crema_core::MonoTime;
 use crema_shard::client::request::{LARGE_VALUE, Sequencer};
+use crema_shard::memory::relief::Progress;
 use crema_shard::{ClientResult, Reservation, Token};
 use input::{HEAVY_BYTES, Input, MIN_READ};
-use large_request::LargeRequest;
 use output::Output;
 use phase::{Pause, Phase};
 use probe::Probe;
 use queue::Queue;
+use reserved::Reserved;
 use std::io;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
@@ -92,8 +92,8 @@ struct Connection {
     monitor: Option<Arc<Monitor>>,
     tally: Tally,
     probe: Probe,
-    permission: Permission,
-    large: Option<Box<LargeRequest>>,
+    reserved: Reserved,
+    progress: Progress,
     upkeep: Upkeep,
     results: Vec<(Token, ClientResult)>,
     /// Memory reserved for results, until `count` includes them.
@@ -187,8 +187,8 @@ impl Connection {
             monitor: None,
             tally: Tally::default(),
             probe: Probe::default(),
-            permission: Permission::new(link.front.clone(), link.info.id),
-            large: None,
+            reserved: Reserved::default(),
+            progress: Progress::default(),
             upkeep: Upkeep::default(),
             results: Vec::new(),
             reservations: Vec::new(),
@@ -249,14 +249,12 @@ impl Connection {
             if self.phase == Phase::Dropped {
                 break;
             }
-            if self.is_in_the_way(pause) {
-                return Err(io::ErrorKind::TimedOut.into());
-            }
             if let Some(blocked) = &mut self.blocked {
                 self.has_hidden_result |= blocked.update(&mut self.queue, &mut self.phase, &self.link);
             }
             self.sequencer.limit_refusals(self.input.taken(), || self.input.end(rd));
             self.write_all(wr).await?;
+            let has_ended_turn = self.release_memory(pause);
             self.park_if_memory_is_short();
             self.count();
             if self.has_ended(pause) {
@@ -265,7 +263,7 @@ impl Connection {
             if pause == Pause::Heavy || self.has_heavy_reply() {
                 return Ok(Served::Heavy);
             }
-            if self.has_work(pause).await {
+            if self.has_work(pause).await || has_ended_turn {
                 continue;
             }
             self.expect_login();
@@ -404,7 +402,7 @@ impl Connection {
 
     /// `false` closes the connection.
     async fn take_timer(&mut self) -> io::Result<bool> {
-        if self.stalled_at().is_some_and(|at| at <= Instant::now()) {
+        if self.report_stall() || self.stalled_at().is_some_and(|at| at <= Instant::now()) {
             return Err(io::ErrorKind::TimedOut.into());
         }
         if self.idle_until().is_some_and(|at| at <= Instant::now()) {
@@ -420,6 +418,7 @@ impl Connection {
 
     /// A fast client with a large value must not keep the thread.
     async fn share_thread(&mut self, bytes: usize) {
+        self.progress.moved(bytes);
         self.socket_bytes += bytes;
         if self.socket_bytes >= HEAVY_BYTES {
             self.socket_bytes = 0;

@@ -93,6 +93,7 @@ impl World {
         let n = self.nodes.get_mut(&node).expect("a known node");
         if !n.accounts.contains_key(&conn) {
             let account = n.memory.open();
+            n.all_accounts.push(account.clone());
             n.accounts.insert(conn, account.clone());
             self.input(node, Input::Open(conn, account));
         }

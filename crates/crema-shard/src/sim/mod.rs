@@ -219,6 +219,8 @@ struct SimNode {
     sent_bytes: u64,
     memory: Arc<crate::Ledger>,
     accounts: BTreeMap<ConnId, Arc<Account>>,
+    /// Also those of closed connections, which can still have reservations.
+    all_accounts: Vec<Arc<Account>>,
     /// Results that clients have not read yet, and when they will.
     untaken: VecDeque<(u64, Reservation)>,
 }
@@ -403,6 +405,7 @@ impl World {
                 sent_bytes: 0,
                 memory: crate::Ledger::new(world.options.client_memory),
                 accounts: BTreeMap::new(),
+                all_accounts: Vec::new(),
                 untaken: VecDeque::new(),
             };
             world.nodes.insert(id, node);

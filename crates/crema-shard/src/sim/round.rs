@@ -9,6 +9,7 @@ use crate::{
 };
 use crema_core::{NodeId, Now, Reply};
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 /// More polls in one round are an endless loop.
 const MOST_POLLS: u32 = 1_000;
@@ -118,6 +119,7 @@ impl World {
             host.handle(now, HostInput::SendDropped { peer, channel });
         }
         let n = self.nodes.get_mut(&id).expect("nodes stay");
+        self.violations.extend(check_ledger(&n.memory, &mut n.all_accounts).map(|fault| format!("{id:?}: {fault}")));
         if let Some(observer) = &mut self.observer {
             let seen = Stepped { node: id, incarnation: n.incarnation, at: self.now, now, host: &host, whole: false };
             observer.after_step(seen, &mut self.violations);
@@ -301,11 +303,19 @@ impl World {
             self.violations
                 .push(format!("{id:?} answers a read with {size} bytes, {reserved} reserved, room for {room}"));
         }
-        let memory = &self.nodes[&id].memory;
-        if memory.is_over() {
-            self.violations.push(format!("clients of {id:?} hold {} of {} bytes", memory.used(), memory.limit()));
-        }
     }
+}
+
+fn check_ledger(ledger: &crate::Ledger, accounts: &mut Vec<Arc<crate::Account>>) -> Option<String> {
+    let (used, pooled, limit) = (ledger.used() - ledger.messages(), ledger.pooled(), ledger.limit());
+    // Without a limit, the program around the simulator has accounts, too.
+    if used == 0 || limit == u64::MAX {
+        return None;
+    }
+    accounts.retain(|account| Arc::strong_count(account) > 1);
+    let of_clients: u64 = accounts.iter().map(|account| account.bytes()).sum();
+    (used != of_clients || pooled > limit)
+        .then(|| format!("the ledger has {used} bytes, its clients {of_clients}, and its pool {pooled} of {limit}"))
 }
 
 fn values_size(reply: &Reply) -> u64 {

@@ -1,7 +1,9 @@
 //! Large values, slow links, and little memory for clients.
 
+use super::merge_mutants::finds;
 use super::*;
 use crema_core::Term;
+use crema_core::mutant::Mutant;
 use crema_shard::{MemoryOptions, ReadLevel};
 
 /// 100 Mbit/s in bytes per second.
@@ -138,12 +140,45 @@ fn shards_take_turns_with_their_large_replies() {
 fn a_reply_that_can_never_fit_is_refused_with_the_reason() {
     let mut s = Scenario::with_options(Options { client_memory: 100_000, ..Options::default() }, |_| {});
     let [gateway, _] = s.others(s.leader());
-    s.expect(gateway, "k", large(200_000), Reply::Ok);
+    assert_eq!(s.reply_to(gateway, "setrange k 30000000 x"), ":30000001");
     let conn = s.world.connect();
     let asked = s.ask(gateway, conn, "k", &Command::Get, PATIENCE);
     let refused = Reply::Error(crema_core::OpError::ReplyTooLarge);
     assert_eq!(s.answer(asked, 1_000), Some(ClientResult::Reply(refused)));
     s.expect(gateway, "other", set("v"), Reply::Ok);
+}
+
+/// A client asks four shards for 40 values of this size, and then another client for one. Returns how many of the 40
+/// arrive first.
+fn replies_before_a_later_client(seed: u64, bytes: usize) -> usize {
+    let options = Options { seed, shards: 4, client_memory: 100_000, local_reads: false, ..Options::default() };
+    let (mut s, node) = (Scenario::with_shards(options, |_| {}), NodeId(1));
+    s.run(3_000);
+    let keys = Vec::from_iter((0..4).map(|shard| s.world.key_of(ShardId(shard), "large")));
+    keys.iter().for_each(|key| s.expect(node, key, large(bytes), Reply::Ok));
+    let [greedy, later] = [(); 2].map(|()| s.world.connect());
+    let all = Vec::from_iter(keys.iter().cycle().take(40).map(|key| s.ask(node, greedy, key, &Command::Get, PATIENCE)));
+    s.run(10);
+    let asked = s.ask(node, later, &keys[0], &Command::Get, PATIENCE);
+    assert!(replied(&s.answer(asked, 10_000)));
+    all.iter().filter(|asked| s.answers.contains_key(asked)).count()
+}
+
+#[test]
+fn a_pipeline_of_replies_beyond_the_pool_starves_no_other_client() {
+    finds(Mutant::StarvedRequest, |seed| replies_before_a_later_client(seed, 200_000) < 15);
+}
+
+#[test]
+fn the_ledger_is_empty_after_all_replies() {
+    finds(Mutant::LeakedReservation, |seed| {
+        let mut s = Scenario::with_options(Options { seed, ..Options::default() }, |_| {});
+        let ([gateway, _], conn) = (s.others(s.leader()), s.world.connect());
+        s.expect(gateway, "k", large(100_000), Reply::Ok);
+        (0..20).for_each(|_| _ = s.ask(gateway, conn, "k", &Command::Get, PATIENCE));
+        s.world.run_for(Duration::from_secs(3));
+        std::mem::take(&mut s.world.violations).is_empty() && s.world.client_memory(gateway).used() == 0
+    });
 }
 
 #[test]

@@ -5,8 +5,8 @@ use crate::cli::config::Config;
 use crate::http::bodies::MemberBody;
 use crate::net::address::port_of;
 use crate::net::descriptors::OpenFileBudget;
-use crate::resident::BASE;
 use crate::units::{bytes, counted};
+use crema_shard::memory::plan::BASE_BYTES;
 use rustix::process::{Resource, getrlimit};
 use std::io::{self, ErrorKind, Write};
 use std::net::{SocketAddr, TcpListener};
@@ -105,13 +105,13 @@ pub(super) fn open_files(limit: u64, max_clients: u64) -> Check {
 
 pub(super) fn memory(max_memory: Option<u64>, machine: Option<u64>) -> Check {
     let Some(machine) = machine else { return Check::skipped("memory", "This system does not report its memory.") };
-    let action = format!("Set max_memory to {}mb or less.", (machine.saturating_sub(BASE) / 10 * 9) >> 20);
+    let action = format!("Set max_memory to {}mb or less.", (machine.saturating_sub(BASE_BYTES) / 10 * 9) >> 20);
     let has = format!("this machine or container has {}", bytes(machine));
     let risk = "The system kills a node that needs more";
     match max_memory {
         None => Check::warning("memory", format!("max_memory is not set, and {has}. {risk}."), &action),
-        Some(limit) if limit + BASE > machine => {
-            let needs = format!("max_memory is {} and the program adds {}", bytes(limit), bytes(BASE));
+        Some(limit) if limit + BASE_BYTES > machine => {
+            let needs = format!("max_memory is {} and the program adds {}", bytes(limit), bytes(BASE_BYTES));
             Check::failed("memory", format!("{needs}, but {has}. {risk}."), &action)
         }
         Some(limit) => Check::ok("memory", format!("max_memory is {}, and {has}.", bytes(limit))),

@@ -193,7 +193,7 @@ pub(crate) enum Replies {
 pub struct Multi {
     pub(crate) queue: MultiQueue,
     pub(crate) watch: Option<WatchGuard>,
-    /// Of its commands with several keys. See [`crate::resp::size_limits::Size`].
+    /// Of its commands with several keys. See [`crema_shard::memory::Size`].
     pub(crate) operation_bytes: u64,
 }
 

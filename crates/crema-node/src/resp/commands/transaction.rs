@@ -6,7 +6,7 @@ use crate::resp::client::{ClientState, Context, Multi, Plan};
 use crate::resp::commands::login::LoginDelayed;
 use crate::resp::commands::{acl, clients, local, pubsub};
 use crate::resp::shared::ListenerKind;
-use crate::resp::size_limits::{Exceeded, Size, SizeLimits, operation_bytes};
+use crate::resp::size_limits::{Exceeded, SizeLimits};
 use bytes::BytesMut;
 use crema_core::Slot;
 use crema_core::command::{ADMIN, Caller, Cmd, Command, NO_MULTI, Parsed, Row, check_version, prepare};
@@ -14,6 +14,7 @@ use crema_core::resp::encode;
 use crema_core::syntax::Args;
 use crema_core::version::USERS_VERSION;
 use crema_shard::client::request::{CROSSSLOT, MAX_CHANGES, MultiQueue, Place, Transaction, changes_catalog};
+use crema_shard::memory::Size;
 
 /// Of the commands that the node answers itself.
 pub(crate) const MAX_OWN_REPLY_BYTES: usize = 8 * 1024 * 1024;
@@ -84,7 +85,7 @@ pub(crate) fn queue(ctx: &Context<'_>, state: &mut ClientState, command: &Comman
     let Some(multi) = &mut state.multi else { return Plan::Replied };
     // For a single key, the bytes of its place in the queue suffice.
     if !multi.queue.is_spoiled() && command.footprint().keys().nth(1).is_some() {
-        multi.operation_bytes += operation_bytes(row, args.len());
+        multi.operation_bytes += Size::of_operations(row, args.len());
     }
     let too_large = check_size(ctx, multi, args).err();
     let refusal = refusal.or(too_large.as_deref().map(str::as_bytes));

@@ -9,10 +9,11 @@
 //! The decoder searches each byte once, however the stream is cut. It never reserves memory for an announced length:
 //! the buffer grows with the bytes that arrive.
 
-use crate::resp::size_limits::{Exceeded, Size, SizeLimits};
+use crate::resp::size_limits::{Exceeded, SizeLimits};
 use bytes::{Buf, BytesMut};
 use crema_core::command::{Args, parse_i64};
 use crema_core::limits::{MAX_REQUEST_BYTES, MAX_VALUE_BYTES};
+use crema_shard::memory::Size;
 use std::borrow::Cow;
 
 /// Longest argument that is skipped. After a longer one, the connection is closed.

@@ -146,13 +146,6 @@ impl Input {
         self.buf.len() + self.ahead.held()
     }
 
-    /// The rest of a large argument, if the buffer is about to grow for it on another thread.
-    #[inline]
-    pub(super) fn coming(&self) -> usize {
-        let (len, lacking) = (self.buf.len(), self.lacking());
-        if len + lacking > HEAVY_BYTES && lacking <= len * TRUST_FACTOR { lacking } else { 0 }
-    }
-
     /// Whether the client has written much that the connection only reads ahead.
     pub(super) fn is_far_ahead(&self) -> bool {
         self.ahead.has_full_piece()

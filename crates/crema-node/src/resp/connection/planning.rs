@@ -12,7 +12,6 @@ use crate::resp::commands::{acl, clients, pubsub};
 use crate::resp::plan::{self, plan};
 use crate::resp::shared::diagnostics::monitor::Monitor;
 use crate::resp::shared::stats::Counts;
-use crate::resp::shortage::Stage;
 use crate::resp::size_limits::SizeLimits;
 use bytes::{Bytes, BytesMut};
 use crema_core::command::{Caller, Cmd, Command, Format, prepare};
@@ -40,9 +39,7 @@ impl Connection {
         }
         self.sequencer.resume(clock::mono);
         self.complete_refused();
-        self.end_large_request();
         if self.blocked.is_some() {
-            self.permission.rest(Stage::Replying);
             return Pause::Blocked;
         }
         if !self.state.left_channels.is_empty() && self.phase.plans() && self.may_plan() {
@@ -50,9 +47,8 @@ impl Connection {
             let arrival = self.arrival(planned.request.load, view, now);
             self.send(planned, view, arrival, now.after(self.link.front.deadline), false);
         }
-        if self.input.is_empty() && self.phase == Phase::Open && self.large.is_none() {
+        if self.input.is_empty() && self.phase == Phase::Open && !self.reserved.is_arriving() {
             self.lacks_memory_since = None;
-            self.permission.rest(self.stage());
             return Pause::Starved;
         }
         let now = clock::now();
@@ -115,8 +111,7 @@ impl Connection {
             if self.state.login.is_unchecked() {
                 self.follow_users(view);
             }
-            if let Some(large) = self.large.as_mut().filter(|_| self.state.multi.is_none()) {
-                large.set_planned(now.mono);
+            if self.state.multi.is_none() && self.reserved.planned(now.mono) {
                 return Pause::Turn;
             }
         }

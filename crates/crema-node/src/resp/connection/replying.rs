@@ -28,6 +28,8 @@ impl Connection {
                 self.complete_refused();
             }
             self.window.adapt();
+            // Otherwise the next replies of a pipeline could prolong the turn for ever.
+            self.barrier |= self.reserved.keep_turn(&mut self.reservations);
         }
         self.results = results;
         self.take_messages();

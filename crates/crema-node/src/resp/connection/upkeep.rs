@@ -1,24 +1,25 @@
 //! The timers of a connection, and the account of its memory.
 
 use super::Connection;
-use super::input::{KEPT_BUFFER, MIN_READ};
-use super::large_request::{Admission, LargeRequest};
+use super::input::MIN_READ;
 use super::phase::{Pause, Phase};
 use crate::clock;
-use crate::resident::CLAIMS;
 use crate::resp::client::Multi;
 use crate::resp::commands::transaction;
-use crate::resp::shortage::{Stage, is_modest};
-use crate::resp::size_limits::{Size, copies_of};
+use crate::resp::shortage::report_eviction;
 use crate::resp::stream::{SESSION_BYTES, UNSENT_BYTES};
 use crema_core::MonoTime;
+use crema_shard::memory::plan::SMALL_CLIENT_BYTES;
+use crema_shard::memory::{Admission, Cost, Size, relief};
 use std::ops::RangeInclusive;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Of an argument: in the input, the request, the log and the upload.
-const COPIES: usize = 4;
+/// A request is refused after so long in the queue for memory.
+const QUEUE_PATIENCE: Duration = Duration::from_secs(60);
+/// A client that is blocked in a write waits so long for the memory to read ahead. Other stalled clients go first.
+const READ_AHEAD_PATIENCE: Duration = Duration::from_secs(3);
 /// While memory is short, a connection keeps room for so many.
 const KEPT_COMMANDS: usize = 32;
 /// Smaller decreases are not reported to the account, because all connections write to one counter.
@@ -65,11 +66,9 @@ impl Connection {
         self.probe.flush(&self.link.front);
         let commands = self.queue.held() + self.sequencer.held() + self.probe.bytes() + self.state.queued_bytes();
         let unsent = if self.tls_bytes > 0 && !self.output.is_empty() { UNSENT_BYTES } else { 0 };
-        // The buffer grows on another thread, and other connections must not take its memory meanwhile.
-        let coming = if self.lacks_memory_since.is_none() { self.input.coming() } else { 0 };
-        let buffers = self.input.held() + coming + self.output.held() + self.tls_bytes + unsent;
+        let buffers = self.input.held() + self.output.held() + self.tls_bytes + unsent;
         let (held, counted) = ((commands + buffers + self.window.room()) as u64, self.upkeep.counted);
-        let held = held.saturating_sub(self.large.as_ref().map_or(0, |large| large.claimed()));
+        let held = held.saturating_sub(self.reserved.bytes());
         if held > counted
             || counted - held > UNCOUNTED
             || (self.input.is_parked() || self.lacks_memory_since.is_some()) && held != counted
@@ -88,13 +87,10 @@ impl Connection {
         let queued = self.state.multi.as_ref().map_or(0, Multi::bytes);
         let mut size = Size::of(queued + self.input.known_bytes(), self.input.known_arguments(), || self.input.name());
         size.operation_bytes += self.state.multi.as_ref().map_or(0, |multi| multi.operation_bytes);
-        let may_go_on = if self.large.is_some() || size.weight() > CLAIMS.large_bytes() {
-            self.admit_large(queued + self.input.bytes().len(), size, now)
-        } else {
-            let more = (COPIES * self.input.lacking()) as u64;
-            self.permission.ask(self.link.conn.outbox().account(), more, self.stage())
-        };
-        let lacks = !may_go_on && self.phase.plans();
+        let asks = self.reserved.is_arriving()
+            || size.weight() > SMALL_CLIENT_BYTES
+            || self.window.memory_is_short() && self.input.lacking() > 0;
+        let lacks = self.phase.plans() && (self.reserved.is_ending_turn() || asks && !self.admit(size, queued, now));
         self.lacks_memory_since = lacks.then(|| self.lacks_memory_since.unwrap_or(now));
         if lacks {
             self.input.shrink();
@@ -102,52 +98,53 @@ impl Connection {
         lacks
     }
 
+    /// Whether the connection may read the rest of its request, if only to skip it.
     #[cold]
-    fn admit_large(&mut self, received: usize, size: Size, now: MonoTime) -> bool {
-        let new = || Box::new(LargeRequest::new(self.link.front.clone(), self.link.info.id, now));
-        let large = self.large.get_or_insert_with(new);
-        let admission = large.admit(received, size, copies_of(self.input.name(), self.state.multi.is_some()), now);
-        // Otherwise client after client would get so far, and hold as much.
-        let keeps_turn = large.claimed() == 0 && received > KEPT_BUFFER;
-        self.permission.rest(if keeps_turn { Stage::Writing } else { Stage::Replying });
-        if admission == Admission::Refuse {
-            self.large = None;
-            transaction::dirty(&mut self.state);
-            self.input.refuse_for_memory();
+    fn admit(&mut self, size: Size, queued_bytes: usize, now: MonoTime) -> bool {
+        let copies = Size::copies(self.input.name(), self.state.multi.is_some());
+        let cost = Cost { allocated: (queued_bytes + self.input.bytes().len()) as u64, ..size.cost(copies) };
+        // The transaction gets an error that names the size that fits.
+        if cost.bytes > self.link.front.ledger.max_room() {
+            return true;
         }
-        admission != Admission::Wait
+        let is_patient = self.lacks_memory_since.is_none_or(|since| now.since(since) < QUEUE_PATIENCE);
+        match self.reserved.admit(&self.link.info.account, cost) {
+            Admission::Granted => {}
+            Admission::Queued if is_patient => return false,
+            Admission::Queued | Admission::Refused => {
+                self.reserved.drop_arriving();
+                transaction::dirty(&mut self.state);
+                self.input.refuse_for_memory();
+            }
+        }
+        true
     }
 
-    /// Ends the turn of a large request that has its result.
+    /// Call this when the socket has taken what it can. Returns whether that has ended the connection's turn.
     #[inline]
-    pub(super) fn end_large_request(&mut self) {
-        let is_answered = self.sequencer.open() == 0 || self.blocked.is_some();
-        self.large.take_if(|large| is_answered && (large.is_planned() || !self.phase.plans()));
+    pub(super) fn release_memory(&mut self, pause: Pause) -> bool {
+        let is_within_request = pause == Pause::Starved && (!self.input.can_park() || self.state.multi.is_some());
+        self.progress.update(&self.link.info.account, is_within_request || self.output.is_due(), clock::mono);
+        if !self.phase.plans() {
+            self.reserved.drop_arriving();
+        }
+        self.reserved.is_ending_turn() && {
+            let is_unread =
+                self.output.is_due() && (self.queue.bytes() + self.output.len()) as u64 > SMALL_CLIENT_BYTES;
+            let is_answered = self.sequencer.open() == 0 || self.blocked.is_some();
+            self.reserved.advance(is_answered, !is_unread && !self.has_heavy_reply());
+            !self.reserved.is_ending_turn()
+        }
     }
 
-    /// Whether to disconnect the client, because other large requests wait for the rest of its own.
-    #[inline]
-    pub(super) fn is_in_the_way(&mut self, pause: Pause) -> bool {
-        let awaits_client = pause == Pause::Starved || pause == Pause::Full && self.output_is_full();
-        let Some(large) = &mut self.large else { return false };
-        if !awaits_client || large.is_planned() || large.claimed() == 0 {
-            large.excuse(clock::mono());
+    /// Call this with each timer. Returns whether the client and the node would wait for each other for ever.
+    pub(super) fn report_stall(&mut self) -> bool {
+        let waited = self.progress.report(&self.link.info.account, clock::mono());
+        let is_deadlock = waited >= READ_AHEAD_PATIENCE && self.stuck_at().is_some() && self.is_too_far_ahead();
+        if is_deadlock {
+            report_eviction(&self.link.front, &self.link.info);
         }
-        let is_in_the_way = large.is_in_the_way(clock::mono());
-        if is_in_the_way {
-            self.link.front.stats.clients_evicted.fetch_add(1, Ordering::Relaxed);
-            tracing::warn!(addr = %self.link.info.peer, "client disconnected: others wait for the rest of its large request");
-        }
-        is_in_the_way
-    }
-
-    #[inline]
-    pub(super) fn stage(&self) -> Stage {
-        match self.is_idle() {
-            true => Stage::Receiving,
-            false if self.queue.bytes() > MIN_READ && self.sequencer.has_writes() => Stage::Writing,
-            false => Stage::Replying,
-        }
+        is_deadlock
     }
 
     pub(super) fn park_if_memory_is_short(&mut self) {
@@ -183,7 +180,7 @@ impl Connection {
             Pause::Memory => self.lacks_memory_since.map(again),
             Pause::Gets => self.end_of_wait().map(|end| end.since(clock::mono())),
             Pause::Paused => Some(*HOLD_CHECK.end()),
-            _ => self.large.as_ref().map(|_| *HOLD_CHECK.end()),
+            _ => self.reserved.is_ending_turn().then_some(*HOLD_CHECK.end()),
         };
         let check = match self.sequencer.open() {
             0 => (!self.input.is_parked() && self.input.can_park()).then_some(IDLE),
@@ -196,7 +193,8 @@ impl Connection {
             .chain(self.output.held_until())
             .min()
             .map(|end| end.since(clock::mono()));
-        let soon = [plan, check, delayed].into_iter().flatten().min().map(|time| now + time);
+        let report = self.progress.needs_report(&self.link.info.account).then_some(relief::CHECK);
+        let soon = [plan, check, delayed, report].into_iter().flatten().min().map(|time| now + time);
         let stuck = self.stuck_at().and_then(|at| match at > now {
             true => Some(at),
             false => self.input.is_far_ahead().then(|| now + *HOLD_CHECK.end()),
@@ -241,16 +239,14 @@ impl Connection {
         (may_send && self.output.is_due()).then(|| self.output.progress() + STUCK)
     }
 
-    /// Without memory for it, the client waits like any other, and the largest one is disconnected after a while.
-    pub(super) fn may_read_ahead(&mut self) -> bool {
-        if self.stuck_at().is_none_or(|at| Instant::now() < at) {
-            return false;
-        }
-        let account = self.link.conn.outbox().account();
-        let must_wait =
-            self.input.is_far_ahead() && account.must_wait() && !is_modest(account.bytes(), account.memory());
-        self.permission.set_waits(must_wait);
-        !must_wait
+    pub(super) fn may_read_ahead(&self) -> bool {
+        self.stuck_at().is_some_and(|at| Instant::now() >= at) && !self.is_too_far_ahead()
+    }
+
+    fn is_too_far_ahead(&self) -> bool {
+        let ledger = &self.link.front.ledger;
+        let is_modest = (self.input.unplanned() as u64) < 4 * SMALL_CLIENT_BYTES && ledger.pooled() <= ledger.limit();
+        self.input.is_far_ahead() && ledger.is_short() && !is_modest
     }
 
     fn give_up_lost(&mut self, now: MonoTime) {

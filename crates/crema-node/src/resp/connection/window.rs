@@ -8,7 +8,7 @@ use super::queue::Queue;
 use crate::resp::client::Joins;
 use crema_shard::client::request::{Load, Sequencer};
 use crema_shard::limits::LOGGED_READ_ROOM;
-use crema_shard::memory::SMALL_CLIENT_BYTES;
+use crema_shard::memory::plan::SMALL_CLIENT_BYTES;
 use std::ops::RangeInclusive;
 
 pub(crate) const MAX_IN_FLIGHT: usize = 1024;

@@ -10,7 +10,6 @@ pub(crate) mod pipeline_order;
 pub(crate) mod running_functions;
 pub(crate) mod scripts;
 pub(crate) mod stats;
-pub(crate) mod waiting;
 pub(crate) mod watches;
 
 pub use client_info::ClientInfo;
@@ -18,6 +17,7 @@ pub use mode::ListenerKind;
 
 use crate::clock;
 use crate::net::descriptors::{OpenFileBudget, Share};
+use crate::net::log_limit::LogLimit;
 use crate::net::login::Logins;
 use crate::net::tls::ClientTls;
 use crate::observe::Telemetry;
@@ -38,7 +38,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
-use waiting::Waiting;
 use watches::NodeWatches;
 
 pub(crate) use client_info::RUST_CLIENT;
@@ -85,11 +84,9 @@ pub struct FrontConfig {
     /// As configured. CONFIG SET can override it.
     pub memory: MemoryOptions,
     pub ledger: Arc<Ledger>,
+    pub(crate) eviction_log: LogLimit,
     /// Of the running scripts.
     pub(crate) lua_bytes: Arc<AtomicUsize>,
-    pub(crate) waiting: Waiting,
-    /// The turns of requests that claim their memory.
-    pub(crate) large_requests: Waiting,
     /// How many processors the node uses.
     pub(crate) threads: usize,
     pub(crate) pause: ClientPause,
@@ -140,9 +137,8 @@ impl FrontConfig {
             stats: FrontStats::default(),
             memory: MemoryOptions::default(),
             ledger: Ledger::new(u64::MAX),
+            eviction_log: LogLimit::default(),
             lua_bytes: Arc::default(),
-            waiting: Waiting::default(),
-            large_requests: Waiting::default(),
             threads: 1,
             pause: ClientPause::default(),
             host_settings: HostSettings::default(),
@@ -160,13 +156,6 @@ impl FrontConfig {
             clients: Mutex::default(),
             client_ids: Default::default(),
         }
-    }
-
-    /// Lets the connection of this client plan again.
-    #[inline]
-    pub(crate) fn wake(&self, client: Option<u64>) {
-        let client = client.and_then(|id| self.client(id));
-        client.iter().filter_map(|client| client.outbox.get()).for_each(|outbox| outbox.deliver([]));
     }
 
     /// Takes this node's share of the open files, and fits `max_clients` to it.
@@ -212,11 +201,6 @@ impl FrontConfig {
     pub(crate) fn clients(&self) -> Vec<Arc<ClientInfo>> {
         let clients = self.clients.lock().expect("no panic while held");
         clients.values().filter(|client| !client.has_ended.load(Ordering::Relaxed)).cloned().collect()
-    }
-
-    pub(crate) fn clients_holding(&self, least: u64) -> Vec<Arc<ClientInfo>> {
-        let clients = self.clients.lock().expect("no panic while held");
-        clients.values().filter(|c| c.account.bytes() + c.account.unread() >= least).cloned().collect()
     }
 
     pub(crate) fn client(&self, id: u64) -> Option<Arc<ClientInfo>> {

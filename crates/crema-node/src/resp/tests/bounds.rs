@@ -1,7 +1,8 @@
 //! The limits of what a connection has in flight, and of the memory of all clients.
 
 use super::*;
-use crema_shard::memory::{Ledger, SMALL_CLIENT_BYTES};
+use crema_shard::Ledger;
+use crema_shard::memory::plan::SMALL_CLIENT_BYTES;
 
 #[tokio::test(start_paused = true)]
 async fn commands_in_flight_are_bounded() {
@@ -147,7 +148,6 @@ async fn large_replies_under_a_lease_are_copied_only_where_there_is_memory() {
     rig.pings().await;
     most = most.max(memory.used());
     assert!(most <= 9 * MB, "{most} bytes");
-    assert!(memory.refused() > 0);
     drop(greedy);
     until(|| memory.used() < MB / 2).await;
 }

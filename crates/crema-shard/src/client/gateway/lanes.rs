@@ -6,6 +6,7 @@ mod long;
 use super::flow::{Read, STALL};
 use super::flows::Flows;
 use super::long_reads::LongRead;
+use super::reply_memory::Need;
 use super::uploads::{Upload, Uploads};
 use super::write::{Ended, Kind, MOVED};
 use crate::effect::{ClientResult, Destination, Refusal, Requester, ShardRequest, ShardResult};
@@ -15,10 +16,11 @@ use crate::links::link::SMALL_BYTES;
 use crate::memory::{Account, Reservation};
 use bytes::Bytes;
 use crema_core::mutant::{Mutant, planted};
-use crema_core::{IdMap, MonoTime, OpError, Reply};
+use crema_core::{IdMap, MonoTime, Reply};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::num::NonZeroU64;
 use std::sync::Arc;
+use std::task::Poll;
 use std::time::Duration;
 
 /// So long a read waits beyond its deadline for the memory of its reply, while other clients read theirs.
@@ -48,8 +50,8 @@ pub(super) struct Lanes {
 struct Lane {
     open: InFlow,
     held: VecDeque<ShardRequest>,
-    /// Bytes that the first held request waits for.
-    needs: Option<u32>,
+    /// The memory that the first held request waits for.
+    needs: Option<Box<Need>>,
     /// How long it has waited for memory since a read last got some.
     waited: Duration,
     /// What the first held request does meanwhile.
@@ -73,7 +75,7 @@ enum Long {
 
 impl Lane {
     /// Returns whether the deadlines of its held requests move by this tick.
-    fn tick(&mut self, tick: Duration, now: MonoTime, holds_little: impl FnOnce() -> bool) -> bool {
+    fn tick(&mut self, tick: Duration, now: MonoTime) -> bool {
         let (has_work, lacks_memory) = match self.long.as_deref_mut() {
             Some(Long::Read(read)) => (read.goes_on(tick, now), read.lacks_memory()),
             // Each chunk has a deadline.
@@ -84,17 +86,7 @@ impl Lane {
         if lacks_memory {
             self.waited += tick;
         }
-        // Others may wait for what its client has reserved, and only the deadline frees that.
-        has_work || lacks_memory && self.waited < MEMORY_PATIENCE && holds_little()
-    }
-
-    /// Memory for the reply to its first held request. `None`: try again later.
-    fn reserve_for_first(&self, account: &Arc<Account>, bytes: u32) -> Result<Option<Reservation>, OpError> {
-        match u64::from(bytes) {
-            bytes if bytes > account.memory().limit() => Err(OpError::ReplyTooLarge),
-            bytes if self.held.front().is_some_and(|read| read.token.is_of_part()) => account.reserve_part(bytes),
-            bytes => Ok(account.reserve(bytes)),
-        }
+        has_work || lacks_memory && self.waited < MEMORY_PATIENCE
     }
 }
 
@@ -341,7 +333,7 @@ impl Lanes {
     /// The reply to the first read needs so many bytes. All wait until there is memory.
     pub(super) fn wait_for_memory(&mut self, to: Destination, reads: Vec<Read>, bytes: u32) {
         if let Some((id, lane)) = self.put_back(to, reads)
-            && lane.needs.replace(bytes).is_none()
+            && lane.needs.replace(Box::new(Need::new(bytes))).is_none()
         {
             self.waiting_for_memory.push_back(id);
         }
@@ -378,16 +370,17 @@ impl Lanes {
     /// Sends the first read of a lane if its reply gets the memory. Otherwise the lane waits on.
     fn reserve_reply(&mut self, flows: &mut Flows, id: LaneId, done: &mut Vec<ShardResult>) {
         let account = self.account(id.0).cloned();
-        let Some((needs, lane)) = self.all.get_mut(&id).and_then(|lane| Some((lane.needs?, lane))) else { return };
+        let Some(lane) = self.all.get_mut(&id) else { return };
+        let Some(need) = &mut lane.needs else { return };
         // Small and large replies can overtake each other.
         if lane.open.reads > lane.open.large_reads {
             return self.waiting_for_memory.push_back(id);
         }
-        let mut reservation = match account.as_ref().map(|account| lane.reserve_for_first(account, needs)) {
-            None => None,
-            Some(Ok(None)) => return self.waiting_for_memory.push_back(id),
-            Some(Ok(reservation)) => reservation,
-            Some(Err(error)) => {
+        let (needs, is_part) = (need.bytes, lane.held.front().is_some_and(|read| read.token.is_of_part()));
+        let mut reservation = match need.poll(account.as_ref(), is_part) {
+            Poll::Pending => return self.waiting_for_memory.push_back(id),
+            Poll::Ready(Ok(reservation)) => reservation,
+            Poll::Ready(Err(error)) => {
                 lane.needs = None;
                 return self.end_held(flows, id, (ClientResult::Reply(Reply::Error(error)), None), done);
             }
@@ -398,10 +391,7 @@ impl Lanes {
             && let Some(read) = lane.held.pop_front()
         {
             lane.open.admit(flows, ShardRequest { room: needs, ..read }, reservation.take());
-            let is_fair =
-                |account: &&Arc<Account>| account.bytes() + u64::from(needs) <= account.memory().fair_share() / 2;
-            reservation =
-                account.as_ref().filter(is_fair).and_then(|account| lane.reserve_for_first(account, needs).ok()?);
+            reservation = account.as_ref().and_then(|account| account.try_reserve(needs.into()));
             if reservation.is_none() {
                 break;
             }
@@ -442,10 +432,7 @@ impl Lanes {
         postpone: &mut impl FnMut(Requester, &mut MonoTime),
     ) {
         for ((requester, to), lane) in &mut self.all {
-            let account = || self.accounts.get(&requester.client()?);
-            if lane.tick(tick, now, || account().is_some_and(|account| account.has_reserved_little()))
-                || delayed.contains(to)
-            {
+            if lane.tick(tick, now) || delayed.contains(to) {
                 lane.held.iter_mut().for_each(|request| postpone(*requester, &mut request.deadline));
             }
         }

@@ -7,14 +7,17 @@
 
 use super::flow::STALL;
 use super::flows::Flows;
+use super::reply_memory::Need;
 use super::write::result_of;
 use crate::effect::{ClientResult, Destination, ShardRequest};
-use crate::memory::{Account, Reservation, with_spare_room};
+use crate::memory::plan::with_spare_room;
+use crate::memory::{Account, Reservation};
 use crate::message::{Answer, Request, RequestBody};
 use crate::router::Target;
 use crema_core::limits::{MAX_POSTPONED, MAX_REPLY_BYTES};
 use crema_core::{MonoTime, NodeId, OpError, Outcome};
 use std::sync::Arc;
+use std::task::Poll;
 use std::time::Duration;
 
 /// The leader keeps a read while the gateway repeats it.
@@ -24,8 +27,10 @@ const BACKOFF: Duration = Duration::from_millis(20);
 
 #[derive(Default)]
 pub(super) struct LongRead {
-    /// Bytes that it must reserve first.
-    needs: Option<u64>,
+    /// What it must reserve first.
+    needs: Option<Need>,
+    /// The limit of its reply.
+    most: u64,
     reservation: Option<Reservation>,
     sent: Option<Sent>,
     retry_at: MonoTime,
@@ -58,20 +63,10 @@ impl LongRead {
         flows: &mut Flows,
         now: MonoTime,
     ) -> Result<Option<(NodeId, Request)>, OpError> {
-        let most = account.map_or(MAX_REPLY_BYTES as u64, |account| account.memory().max_reply_bytes());
-        if let Some(needs) = self.needs {
-            if needs > most {
-                return Err(OpError::ReplyTooLarge);
-            }
-            let room = with_spare_room(needs).min(most / 2).max(needs);
-            self.reservation = match account {
-                Some(account) if request.token.is_of_part() => account.reserve_part(room)?,
-                _ => account.and_then(|account| account.reserve_large(room)),
-            };
-            if account.is_some() && self.reservation.is_none() {
-                return Ok(None);
-            }
-            (self.needs, request.room) = (None, room as u32);
+        self.most = account.map_or(MAX_REPLY_BYTES as u64, |account| account.ledger().max_reply_bytes());
+        if let Some(need) = &mut self.needs {
+            let Poll::Ready(reservation) = need.poll(account, request.token.is_of_part()) else { return Ok(None) };
+            (request.room, self.reservation, self.needs) = (need.bytes, reservation?, None);
         }
         let target = flows.target(request.to);
         if self.sent.as_ref().is_some_and(|sent| Some(sent.to) != target || now.since(sent.heard) >= STALL) {
@@ -89,7 +84,7 @@ impl LongRead {
                 self.sent.insert(Sent { id: flows.long_read_id(), to, at: now, heard: now, is_confirmed: false }).id
             }
         };
-        let body = RequestBody::LongRead { ops: request.ops.clone(), room: request.room, most: most as u32 };
+        let body = RequestBody::LongRead { ops: request.ops.clone(), room: request.room, most: self.most as u32 };
         Ok(Some((to.node, Request { shard: request.to.receiver(), id, body, splits: flows.splits(request.to) })))
     }
 
@@ -110,7 +105,10 @@ impl LongRead {
         match answer {
             Answer::Outcome(Outcome::Reply(reply)) => return Next::End(result_of(reply), self.reservation.take()),
             Answer::NeedsLog => return Next::Write,
-            Answer::Larger(bytes) => (self.needs, self.reservation) = (Some(bytes.into()), None),
+            Answer::Larger(bytes) => {
+                let room = with_spare_room(bytes.into()).min(self.most / 2) as u32;
+                (self.needs, self.reservation) = (Some(Need::new(room.max(bytes))), None);
+            }
             _ => {
                 flows.count_retry();
                 self.retry_at = now.after(BACKOFF);

@@ -26,6 +26,7 @@ mod huge_uploads;
 mod ids;
 mod lanes;
 mod long_reads;
+mod reply_memory;
 mod uploads;
 mod write;
 

@@ -3,7 +3,7 @@ use super::ids::SEQ_MASK;
 use super::*;
 use crate::input::{ReadLevel, Token};
 use crate::links::link::SMALL_BYTES;
-use crate::memory::Reservation;
+use crate::memory::{Admission, Class, Cost, Reservation};
 use crate::message::RequestBody;
 use crema_core::limits::SESSION_WINDOW;
 use crema_core::operation::cross_shard::{CrossShard, Link};
@@ -312,13 +312,19 @@ fn room_of(r: &Request) -> u32 {
     }
 }
 
+fn take_turn(account: &Arc<Account>) -> Reservation {
+    let mut reservation = account.reservation(Class::Reply);
+    assert!(reservation.resize(Cost::of_value(100_000)) == Admission::Granted && reservation.has_turn());
+    reservation
+}
+
 #[test]
 fn a_large_reply_waits_for_memory_and_its_connection_keeps_its_order() {
     let mut r = Rig::new();
     let memory = crate::Ledger::new(150_000);
     let (account, other) = (memory.open(), memory.open());
     r.g.connection_opened(ConnId(9), account);
-    let taken = other.reserve(100_000).expect("an empty budget");
+    let taken = take_turn(&other);
     (1..=3).for_each(|t| r.submit(9, t, false));
     let sent = r.sent();
     assert_eq!(sent.iter().map(|(_, q)| room_of(q)).collect::<Vec<_>>(), [1024; 3]);

@@ -541,7 +541,7 @@ impl Dispatcher {
                     && let Some(Whole { kind: Kind::Search(walk), .. }) = self.wholes.get_mut(&part.id())
                 {
                     // Short keys need three times as much when the connection unpacks them.
-                    walk.set_reply_limit(account.memory().max_reply_bytes() as usize / 3);
+                    walk.set_reply_limit(account.ledger().max_reply_bytes() as usize / 3);
                 }
             }
             _ => {}

@@ -3,7 +3,7 @@
 use super::validated_read::{Next, ValidatedRead};
 use crate::compat::script_messages::take_script_message;
 use crate::effect::ClientResult;
-use crate::memory::Reservation;
+use crate::memory::{Class, Reservation};
 use crate::message::MAX_SCRIPT_MESSAGES;
 use bytes::Bytes;
 use crema_core::command::search::Walk;
@@ -69,9 +69,11 @@ impl Whole {
     }
 
     pub(super) fn hold(&mut self, reservation: Option<Reservation>) {
-        match (&mut self.reservation, reservation) {
-            (Some(held), Some(reservation)) => held.add(reservation),
-            (held, reservation) => *held = held.take().or(reservation),
+        let Some(mut reservation) = reservation else { return };
+        reservation.set_allocated(Class::Part);
+        match &mut self.reservation {
+            Some(held) => held.add(reservation),
+            None => self.reservation = Some(reservation),
         }
     }
 
@@ -170,6 +172,9 @@ impl Whole {
                 ClientResult::Mixed(results.into())
             }
         };
+        if let Some(reservation) = &mut self.reservation {
+            reservation.set_allocated(Class::Reply);
+        }
         (result, self.reservation)
     }
 }

@@ -6,15 +6,14 @@ use crate::Ledger;
 const PATIENCE: u64 = lanes::MEMORY_PATIENCE.as_secs();
 const REFUSED: (u64, ClientResult) = (1, ClientResult::NotApplied(Refusal::Busy(S)));
 
-/// The results of a pipeline. For each read, a client has the memory for so many `seconds`: another one, or its own.
-fn results(is_long: bool, is_own: bool, seconds: &[u64]) -> Vec<(u64, ClientResult)> {
+/// The results of a pipeline. For each read, another client has the turn for so many `seconds`.
+fn results(is_long: bool, seconds: &[u64]) -> Vec<(u64, ClientResult)> {
     let (mut r, memory, mut results) = (Rig::new(), Ledger::new(150_000), Vec::new());
     let account = memory.open();
-    let holder = if is_own { account.clone() } else { memory.open() };
     r.g.connection_opened(ConnId(9), account);
     (1..=seconds.len()).for_each(|token| r.submit(9, token as u64, false));
     for seconds in seconds {
-        let taken = holder.reserve(100_000).unwrap();
+        let taken = take_turn(&memory.open());
         for answer in is_long.then_some(Answer::Long).into_iter().chain([Answer::Larger(100_000)]) {
             let id = r.sent()[0].1.id;
             r.answer(id, answer);
@@ -34,14 +33,7 @@ fn results(is_long: bool, is_own: bool, seconds: &[u64]) -> Vec<(u64, ClientResu
 #[test]
 fn each_read_waits_beyond_its_deadline_but_not_for_ever() {
     for is_long in [false, true] {
-        assert_eq!(results(is_long, false, &[PATIENCE, PATIENCE]), [ok(1, 1), ok(2, 1)]);
-        assert_eq!(results(is_long, false, &[PATIENCE + 6]), [REFUSED]);
-    }
-}
-
-#[test]
-fn a_client_that_has_reserved_much_keeps_its_deadline() {
-    for is_long in [false, true] {
-        assert_eq!(results(is_long, true, &[6]), [REFUSED]);
+        assert_eq!(results(is_long, &[PATIENCE, PATIENCE]), [ok(1, 1), ok(2, 1)]);
+        assert_eq!(results(is_long, &[PATIENCE + 6]), [REFUSED]);
     }
 }

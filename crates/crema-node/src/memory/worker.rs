@@ -1,0 +1,103 @@
+//! A worker thread waits until the process has room for its large allocations.
+
+use crema_core::ShardId;
+use crema_shard::Ledger;
+use crema_shard::memory::{Cost, Work};
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// A worker then goes on without room, because its shard may wait for it.
+const PATIENCE: Duration = Duration::from_secs(1);
+/// After a wait in vain, growing work does not wait again for so long.
+const RETRY_AFTER: Duration = Duration::from_secs(10);
+/// Scratch memory grows by about so many bytes at a time.
+const STEP_BYTES: u64 = 2 << 20;
+const CHECK: Duration = Duration::from_millis(2);
+
+thread_local! {
+    static LEDGER: RefCell<Option<Arc<Ledger>>> = const { RefCell::new(None) };
+    static GAVE_UP: Cell<Option<Instant>> = const { Cell::new(None) };
+}
+
+/// Call this on a worker thread, before its work. Data gives way to the scratch memory of a read. For a write, its
+/// shard has made room already, and a demand would take that away again.
+pub(crate) fn begin(ledger: &Arc<Ledger>, is_read: bool) {
+    LEDGER.set(Some(ledger.clone()));
+    crema_core::task::set_memory_gate(match is_read {
+        true => |held, more| wait_for_scratch(held, more, Cost::of_value(held + more / 2)),
+        false => |held, more| wait_for_scratch(held, more, Cost::default()),
+    });
+}
+
+/// That of this thread, if so many bytes can endanger its promise.
+fn ledger_for(bytes: u64) -> Option<Arc<Ledger>> {
+    let is_large = |ledger: &&Arc<Ledger>| ledger.plan().is_some_and(|plan| bytes > plan.margin());
+    LEDGER.with_borrow(|ledger| ledger.as_ref().filter(is_large).cloned())
+}
+
+/// Blocks until the worker can allocate these bytes.
+pub(crate) fn reserve(cost: Cost) -> Option<Work> {
+    let (ledger, began) = (ledger_for(cost.bytes)?, Instant::now());
+    loop {
+        match ledger.reserve_work(cost, began.elapsed() > PATIENCE) {
+            None => std::thread::sleep(CHECK),
+            work => return work,
+        }
+    }
+}
+
+fn wait_for_scratch(held: u64, more: u64, demand: Cost) {
+    let (Some(ledger), began) = (ledger_for(held + more), Instant::now()) else { return };
+    while ledger.room() < more {
+        ledger.add_demand(demand);
+        if GAVE_UP.get().is_some_and(|at| at.elapsed() < RETRY_AFTER) {
+            return;
+        }
+        if began.elapsed() > PATIENCE {
+            GAVE_UP.set(Some(Instant::now()));
+        }
+        std::thread::sleep(CHECK);
+    }
+}
+
+/// Whether a job with so much scratch memory should stop, before its worker has to wait. `None` for a small job.
+pub(crate) fn lacks_room_for_job(scratch_bytes: u64) -> Option<bool> {
+    // The last of the three copies of its writes does not exist yet.
+    Some(ledger_for(scratch_bytes)?.room() < scratch_bytes / 3 + STEP_BYTES)
+}
+
+/// Since when the jobs of each shard stop for a full process. Eviction may not help, so they go on after a while.
+#[derive(Debug, Default)]
+pub(crate) struct MemoryStops(BTreeMap<ShardId, Instant>);
+
+impl MemoryStops {
+    /// A job that has run for long goes on, because its script would lack the time to run again.
+    pub(crate) fn allow(&mut self, shard: ShardId, has_run_for: Duration) -> bool {
+        self.0.retain(|_, since| since.elapsed() < RETRY_AFTER);
+        has_run_for < PATIENCE && self.0.entry(shard).or_insert_with(Instant::now).elapsed() < PATIENCE
+    }
+
+    /// Its request is done, and had enough memory.
+    pub(crate) fn forget(&mut self, shard: ShardId) {
+        self.0.remove(&shard);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn each_request_stops_for_a_full_process_only_for_a_while() {
+        let (mut stops, [one, other]) = (MemoryStops::default(), [0, 1].map(ShardId));
+        assert!(stops.allow(one, Duration::ZERO) && stops.allow(one, Duration::ZERO));
+        tokio::time::advance(PATIENCE).await;
+        assert!(!stops.allow(one, Duration::ZERO) && stops.allow(other, Duration::ZERO));
+        stops.forget(one);
+        assert!(!stops.allow(one, PATIENCE));
+        assert!(stops.allow(one, Duration::ZERO));
+    }
+}

@@ -1,0 +1,33 @@
+//! A read waits for the memory of a reply that exceeds its room.
+
+use crate::memory::{Account, Admission, Class, Cost, Reservation};
+use crema_core::OpError;
+use std::sync::Arc;
+use std::task::Poll;
+
+/// Dropping it leaves the ledger's queue.
+pub(super) struct Need {
+    pub(super) bytes: u32,
+    queued: Option<Reservation>,
+}
+
+impl Need {
+    pub(super) fn new(bytes: u32) -> Need {
+        Need { bytes, queued: None }
+    }
+
+    /// The node's own reads have no account, and need no reservation.
+    pub(super) fn poll(
+        &mut self,
+        account: Option<&Arc<Account>>,
+        is_part: bool,
+    ) -> Poll<Result<Option<Reservation>, OpError>> {
+        let Some(account) = account else { return Poll::Ready(Ok(None)) };
+        let new = || account.reservation(if is_part { Class::Part } else { Class::Reply });
+        match self.queued.get_or_insert_with(new).resize(Cost::of_value(self.bytes.into())) {
+            Admission::Granted => Poll::Ready(Ok(self.queued.take())),
+            Admission::Queued => Poll::Pending,
+            Admission::Refused => Poll::Ready(Err(OpError::ReplyTooLarge)),
+        }
+    }
+}

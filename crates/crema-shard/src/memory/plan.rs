@@ -1,0 +1,89 @@
+//! Divides `max_memory`.
+//!
+//! Data may take three quarters, and logs a sixteenth. The *pool* of the clients has at least an eighth. The rest is
+//! for snapshot transfers and for the holes between keys. Memory that is free serves whichever request needs it.
+
+use super::cost::Cost;
+use crema_core::limits::{MAX_REPLY_BYTES, MAX_REQUEST_BYTES, PLAIN_REQUEST_BYTES};
+
+/// The promise allows so much beside `max_memory`.
+pub const BASE_BYTES: u64 = 32 << 20;
+/// The part of it that stacks, tables and links take.
+pub const PROGRAM_BYTES: u64 = 12 << 20;
+/// Frames, logs and pages of the allocator can take so much between two checks.
+pub const BURST_BYTES: u64 = 24 << 20;
+/// A client with fewer bytes needs no room in the process.
+pub const SMALL_CLIENT_BYTES: u64 = 64 * 1024;
+/// For the short requests of about a hundred clients.
+const LEAST_POOL_BYTES: u64 = 3 << 20;
+/// What a full node can return beyond its share of the pool, because the base has room for it.
+const SPARE_REPLY_BYTES: u64 = 6 << 20;
+
+/// The sizes that follow from one `max_memory`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Plan {
+    /// The setting.
+    pub max_memory: u64,
+}
+
+impl Plan {
+    /// The largest plan that keeps its promise within so many bytes.
+    pub fn within(bytes: u64) -> Plan {
+        // The system also counts code and the buffers of sockets.
+        Plan { max_memory: bytes.saturating_sub(2 * BASE_BYTES) / 10 * 9 }
+    }
+
+    /// The most anonymous memory of the process.
+    pub fn promise(self) -> u64 {
+        self.max_memory.saturating_add(self.max_memory / 20 + BASE_BYTES)
+    }
+
+    /// Large allocations leave so much free, because smaller ones go on meanwhile.
+    pub fn margin(self) -> u64 {
+        (self.max_memory / 24).max(1 << 20)
+    }
+
+    /// The pool, while the rest of the process has so many bytes. Half of the free memory stays for new data.
+    pub fn pool_beside(self, bytes: u64) -> u64 {
+        let free = self.max_memory.saturating_add(BASE_BYTES).saturating_sub(bytes);
+        (free / 2).max(self.max_memory / 8)
+    }
+
+    /// The pool while one burst can break the promise.
+    pub(super) fn tight_pool(self) -> u64 {
+        self.margin().max(LEAST_POOL_BYTES)
+    }
+
+    /// No eviction can make more room beside so many bytes of keys that must stay.
+    pub(super) fn room_beside(self, fixed_bytes: u64) -> u64 {
+        self.promise().saturating_sub(PROGRAM_BYTES + fixed_bytes)
+    }
+
+    /// What data may have while a request needs its memory. It keeps room for the value of that request.
+    pub(super) fn data_beside(self, demand: Cost, fixed_bytes: u64) -> u64 {
+        let logs_and_holes = self.max_memory / 8;
+        let least = fixed_bytes + logs_and_holes + demand.stored.min(2 * logs_and_holes);
+        self.promise().saturating_sub(BASE_BYTES + logs_and_holes + demand.peak).max(least)
+    }
+}
+
+/// The pool of a node without `max_memory`.
+pub fn pool_of_machine(machine_bytes: u64) -> u64 {
+    machine_bytes / 4
+}
+
+/// Most bytes of a request. Three copies of it fit into the pool.
+pub fn request_bytes(pool: u64) -> usize {
+    (pool / 3).clamp(PLAIN_REQUEST_BYTES as u64, MAX_REQUEST_BYTES as u64) as usize
+}
+
+/// Most bytes of a reply. An empty node has four times the pool of a full one, which must still return what it took then.
+pub(super) fn reply_bytes(pool: u64) -> u64 {
+    let of_pool = pool.saturating_add(pool / 3).max(PLAIN_REQUEST_BYTES as u64);
+    of_pool.saturating_add(SPARE_REPLY_BYTES).min(MAX_REPLY_BYTES as u64)
+}
+
+/// The room for a reply that has needed so many bytes. Its value may grow meanwhile.
+pub(crate) fn with_spare_room(bytes: u64) -> u64 {
+    bytes + bytes / 16
+}
