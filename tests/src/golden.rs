@@ -237,7 +237,7 @@ fn outcomes() -> Vec<(String, Outcome)> {
         Reply::Error { 0: OpError::NotInteger },
         Reply::Array { 0: vec![Reply::Int(1), Reply::Nil] },
         Reply::Encoded { 0: bulk("+OK\r\n") },
-        Reply::Packed { 0: Packed::new(&[Reply::Int(1), Reply::Nil], true).into() },
+        Reply::Packed { 0: Packed::new(vec![Reply::Int(1), Reply::Nil], true).into() },
         Reply::Run { 0: [Reply::Int(1), Reply::Nil].into_iter().collect() },
         Reply::Receivers { index: LogIndex(300), position: 2 },
     ];

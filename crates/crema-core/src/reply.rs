@@ -97,13 +97,14 @@ impl Packer {
 }
 
 impl Packed {
-    /// Copies the replies.
-    pub fn new(replies: &[Reply], has_scripts: bool) -> Packed {
+    /// Frees each reply when it has copied it, so that they never all exist twice.
+    pub fn new(replies: Vec<Reply>, has_scripts: bool) -> Packed {
+        let len = replies.len() as u32;
         let mut bytes = Vec::with_capacity(replies.iter().map(|reply| reply.size() - 10).sum::<usize>() + 16);
         bytes.extend([OUTCOME_REPLY, REPLY_ARRAY]);
         put_varint(&mut bytes, replies.len() as u64);
-        replies.iter().for_each(|reply| put_reply(&mut bytes, reply));
-        Packed { len: replies.len() as u32, has_scripts, bytes: bytes.into() }
+        replies.into_iter().for_each(|reply| put_reply(&mut bytes, &reply));
+        Packed { len, has_scripts, bytes: bytes.into() }
     }
 
     /// The array. Its strings are not copied.
@@ -118,7 +119,7 @@ impl Packed {
 impl Reply {
     /// Packs a large array.
     pub fn packed(self, has_scripts: bool) -> Reply {
-        match &self {
+        match self {
             Reply::Array(replies) if request_limits().is_large(self.size()) => {
                 Reply::Packed(Packed::new(replies, has_scripts).into())
             }
