@@ -23,6 +23,8 @@ pub const DATABASES: u8 = 16;
 /// Longest value of a *plain* request, which fits into one message and one log entry. Before cluster version 13, all
 /// requests and replies are plain.
 pub const PLAIN_VALUE_BYTES: usize = 8 * 1024 * 1024;
+/// Longest message of PUBLISH. With its channel, it is still a plain request.
+pub const MAX_MESSAGE_BYTES: usize = 15 * 1024 * 1024;
 /// Most operations of a plain request.
 pub const PLAIN_OPS: usize = 16 * 1024;
 /// Most bytes of an encoded plain request.

@@ -144,6 +144,8 @@ pub const WRITE_AGE_VERSION: u32 = 17;
 pub const FUNCTION_STATS_VERSION: u32 = 17;
 /// The first version in which trackers learn the authors of changes.
 pub const AUTHOR_VERSION: u32 = 17;
+/// The first version in which a message, and all those of a script, can exceed a plain value.
+pub const LARGE_MESSAGE_VERSION: u32 = 17;
 
 /// For the tables of operations and commands, which do not compile with another number.
 pub(crate) const fn known(version: u32) -> u32 {

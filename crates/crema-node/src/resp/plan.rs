@@ -435,7 +435,7 @@ fn join_message(ctx: &Context<'_>, state: &mut ClientState, command: &Command<'_
     let shard = shard.filter(|_| {
         is_small && ctx.joins != Joins::Nothing && state.replies == Replies::On && !ctx.view.has_full_disk
     })?;
-    let (request, _) = pubsub::request(command.row, command.args).ok()?;
+    let (request, _) = pubsub::request(command.row, command.args, ctx.view.cluster_version).ok()?;
     ctx.routing().plain_message(command, &request, shard, &mut state.operation).map(Plan::Join)
 }
 

@@ -17,7 +17,7 @@ use crema_core::limits::PLAIN_VALUE_BYTES;
 use crema_core::operation::script::RunScript;
 use crema_core::resp::encode::{self, Proto};
 use crema_core::resp::format;
-use crema_core::version::{MESSAGE_ORDER_VERSION, REDIS_8_VERSION};
+use crema_core::version::{LARGE_MESSAGE_VERSION, MESSAGE_ORDER_VERSION, REDIS_8_VERSION};
 use crema_core::{Op, OpError, Reply, slots_of};
 use crema_shard::compat::script_messages::put_script_message;
 use crema_shard::message::{Kind, MAX_SCRIPT_MESSAGES};
@@ -192,7 +192,7 @@ impl Commands {
                 self.node().and_then(|(front, driver, _)| Ok(copies::reply_now(front, &driver.view(), args, out)?))?
             }
             Cmd::Publish(kind) => {
-                let (request, _) = pubsub::request(row, args).map_err(Refused::limit)?;
+                let (request, _) = pubsub::request(row, args, self.version).map_err(Refused::limit)?;
                 self.publish(&request);
                 // The message leaves after the commit, so this is the number of those who would get it now.
                 let is_wanted = self.counts_receivers && self.version >= REDIS_8_VERSION && self.node().is_ok();
@@ -200,7 +200,7 @@ impl Commands {
             }
             // PUBSUB. `prepare` has refused all others.
             _ => {
-                let (request, format) = pubsub::request(row, args).map_err(Refused::limit)?;
+                let (request, format) = pubsub::request(row, args, self.version).map_err(Refused::limit)?;
                 let reply = self.ask(request)?;
                 format::reply(out, command.caller.proto, &reply, format, row.name);
             }
@@ -210,7 +210,9 @@ impl Commands {
 
     fn publish(&self, request: &[u8]) {
         self.message_bytes.set(self.message_bytes.get() + request.len());
-        if self.write_set.count_message() > MAX_SCRIPT_MESSAGES || self.message_bytes.get() > PLAIN_VALUE_BYTES {
+        // From that version on, only the limit of its writes counts.
+        let is_too_large = self.version < LARGE_MESSAGE_VERSION && self.message_bytes.get() > PLAIN_VALUE_BYTES;
+        if self.write_set.count_message() > MAX_SCRIPT_MESSAGES || is_too_large {
             self.write_set.exceed_limit();
         }
         match self.version >= MESSAGE_ORDER_VERSION {

@@ -4,6 +4,7 @@ use super::cost::Cost;
 use super::plan::{self, BURST_BYTES, PROGRAM_BYTES, Plan, SMALL_CLIENT_BYTES};
 use super::queue::{Class, Queue};
 use crema_core::MonoTime;
+use crema_core::limits::MAX_MESSAGE_BYTES;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
@@ -158,7 +159,7 @@ impl Ledger {
 
     /// Most bytes of those. The largest one always fits.
     pub fn max_messages(&self) -> u64 {
-        self.limit().max(plan::with_spare_room(plan::request_bytes(0) as u64))
+        self.limit().max(plan::with_spare_room(MAX_MESSAGE_BYTES as u64))
     }
 
     /// Most bytes of one request. With a promise, data can give way, so a full node takes as much as an empty one.

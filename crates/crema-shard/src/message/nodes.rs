@@ -5,7 +5,7 @@ use bytes::Bytes;
 use crema_core::command::{Kind, List};
 use crema_core::extras::script_catalog::MAX_SOURCE_BYTES;
 use crema_core::glob::MAX_PATTERN_BYTES;
-use crema_core::limits::{MAX_KEY_BYTES, PLAIN_VALUE_BYTES};
+use crema_core::limits::{MAX_KEY_BYTES, MAX_MESSAGE_BYTES};
 use crema_core::wire::put;
 use crema_core::{CodecError, Epoch, ShardId, Term, WallTime};
 use serde::{Deserialize, Serialize};
@@ -242,7 +242,7 @@ impl<'a> NodeRequest<'a> {
             NodeRequest::Publish { channel, payload, .. }
             | NodeRequest::PublishHere { channel, payload }
             | NodeRequest::Offer(Offer { channel, payload, .. }) => {
-                let fits = channel.len() <= MAX_CHANNEL_BYTES && payload.len() <= PLAIN_VALUE_BYTES;
+                let fits = channel.len() <= MAX_CHANNEL_BYTES && payload.len() <= MAX_MESSAGE_BYTES;
                 return if fits { Ok(request) } else { Err(CodecError::TooLarge) };
             }
             NodeRequest::CountReceivers { channel, .. } => {

@@ -12,8 +12,9 @@ use bytes::{Bytes, BytesMut};
 use crema_core::Reply;
 use crema_core::command::{Args, Cmd, Format, List, OwnedArgs, Row};
 use crema_core::glob::MAX_PATTERN_BYTES;
-use crema_core::limits::PLAIN_VALUE_BYTES;
+use crema_core::limits::{MAX_MESSAGE_BYTES, PLAIN_VALUE_BYTES};
 use crema_core::resp::encode::{self, Proto};
+use crema_core::version::LARGE_MESSAGE_VERSION;
 use crema_shard::client::request::{Planned, Request, Shape};
 use crema_shard::effect::Message;
 use crema_shard::message::{Kind, MAX_CHANNEL_BYTES};
@@ -34,7 +35,7 @@ pub(crate) fn plan(
         state.new_settings.push(NodeRequest::ClusterClient { own_events }.encode());
     }
     let to_request = if matches!(row.cmd, Cmd::Publish(_)) { Request::message } else { Request::to_nodes };
-    match request(row, args) {
+    match request(row, args, ctx.view.cluster_version) {
         Ok((ops, format)) => Plan::Send(to_request(ops).replying(row.name, state.proto, Shape::One(format))),
         Err(text) => fail(text.as_bytes(), out),
     }
@@ -54,7 +55,7 @@ pub(crate) fn reset(state: &ClientState) -> Plan {
 }
 
 /// The request of a command. Its text is an error without `ERR`.
-pub(crate) fn request(row: &Row, args: Args<'_>) -> Result<(Bytes, Format), String> {
+pub(crate) fn request(row: &Row, args: Args<'_>, cluster_version: u32) -> Result<(Bytes, Format), String> {
     let from = |first| List::Args(args, first);
     let (request, format) = match row.cmd {
         Cmd::Publish(kind) => {
@@ -72,11 +73,12 @@ pub(crate) fn request(row: &Row, args: Args<'_>) -> Result<(Bytes, Format), Stri
         Cmd::PubsubCount(kind) => (NodeRequest::Count { kind, channels: from(2) }, Format::Plain),
         _ => (NodeRequest::CountPatterns, Format::Plain),
     };
-    let request = request.encode();
-    match NodeRequest::decode(&request) {
-        Ok(_) => Ok((request, format)),
-        Err(_) => Err(format!(
-            "a channel may have {MAX_CHANNEL_BYTES} bytes, a pattern {MAX_PATTERN_BYTES}, and a message {PLAIN_VALUE_BYTES}"
+    let most = if cluster_version >= LARGE_MESSAGE_VERSION { MAX_MESSAGE_BYTES } else { PLAIN_VALUE_BYTES };
+    let fits = !matches!(request, NodeRequest::Publish { payload, .. } if payload.len() > most);
+    match fits.then(|| request.encode()).filter(|request| NodeRequest::decode(request).is_ok()) {
+        Some(request) => Ok((request, format)),
+        None => Err(format!(
+            "a channel may have {MAX_CHANNEL_BYTES} bytes, a pattern {MAX_PATTERN_BYTES}, and a message {most}"
         )),
     }
 }

@@ -222,13 +222,15 @@ fn execute(ctx: &Context<'_>, state: &mut ClientState, place: Option<Place>, out
             }
             Err(text) if text.is_limit() || is_condition(row) => return abort(&text, out),
             Err(text) => encode::err(&mut reply, text.as_bytes()),
-            Ok(false) if matches!(row.cmd, Cmd::Publish(_)) => match pubsub::request(row, args) {
-                Ok((request, _)) => {
-                    transaction.add_message(&ctx.routing(), request);
-                    continue;
+            Ok(false) if matches!(row.cmd, Cmd::Publish(_)) => {
+                match pubsub::request(row, args, ctx.view.cluster_version) {
+                    Ok((request, _)) => {
+                        transaction.add_message(&ctx.routing(), request);
+                        continue;
+                    }
+                    Err(text) => return abort(&text, out),
                 }
-                Err(text) => return abort(&text, out),
-            },
+            }
             Ok(false) if matches!(row.cmd, Cmd::ClientKill) => {
                 state.has_killed_itself |= matches!(clients::kill(ctx, state, args, &mut reply), Plan::Close);
                 ctx.front.log_change(Some(&state.info), &command);
