@@ -34,8 +34,6 @@ struct Done {
     blocked: Option<Token>,
 }
 
-/// A subscriber with more waiting messages is disconnected. Redis has the same limit.
-const MAX_UNREAD_BYTES: u64 = 32 * 1024 * 1024;
 const KEPT_MESSAGES: usize = 64;
 
 impl Outbox {
@@ -106,7 +104,7 @@ impl Outbox {
             done.messages.push_back((delivery, unread));
         }
         drop(done);
-        if self.account.unread() > MAX_UNREAD_BYTES {
+        if self.account.unread() > self.account.ledger().max_unread() {
             self.mark_slow();
         }
         self.wake();

@@ -37,6 +37,7 @@ pub struct Ledger {
     pub(super) pooled: AtomicU64,
     /// The part of them that waiting messages take.
     pub(super) messages: AtomicU64,
+    max_unread: AtomicU64,
     pub(super) accounts_opened: AtomicU64,
     /// 0 unless the node keeps a promise for its process.
     max_memory: AtomicU64,
@@ -69,7 +70,7 @@ impl State {
 impl Ledger {
     /// With a pool of so many bytes, and no promise for the process.
     pub fn new(pool: u64) -> Arc<Ledger> {
-        let ledger = Ledger::default();
+        let ledger = Ledger { max_unread: plan::UNREAD_BYTES.into(), ..Ledger::default() };
         ledger.set_limit(pool);
         Arc::new(ledger)
     }
@@ -160,6 +161,16 @@ impl Ledger {
     /// Most bytes of those. The largest one always fits.
     pub fn max_messages(&self) -> u64 {
         self.limit().max(plan::with_spare_room(MAX_MESSAGE_BYTES as u64))
+    }
+
+    /// The same for one subscriber.
+    pub fn max_unread(&self) -> u64 {
+        self.max_unread.load(Relaxed)
+    }
+
+    /// Sets [`Ledger::max_unread`].
+    pub fn set_max_unread(&self, bytes: u64) {
+        self.max_unread.store(bytes, Relaxed);
     }
 
     /// Most bytes of one request. With a promise, data can give way, so a full node takes as much as an empty one.

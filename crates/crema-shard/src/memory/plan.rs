@@ -14,6 +14,8 @@ pub const PROGRAM_BYTES: u64 = 12 << 20;
 pub const BURST_BYTES: u64 = 24 << 20;
 /// A client with fewer bytes needs no room in the process.
 pub const SMALL_CLIENT_BYTES: u64 = 64 * 1024;
+/// By default, a subscriber with more waiting messages is disconnected, as in Redis.
+pub const UNREAD_BYTES: u64 = 32 << 20;
 /// For the short requests of about a hundred clients.
 const LEAST_POOL_BYTES: u64 = 3 << 20;
 /// What a full node can return beyond its share of the pool, because the base has room for it.

@@ -49,7 +49,7 @@ const LEFT_OUT: [(&[&str], &str); 19] = [
     (&["databases"], "there are always 16 databases"),
     (&["busy-reply-threshold", "lua-time-limit"], "a script is stopped after 4 s by default, and changes nothing. CONFIG SET changes this limit"),
     (&["notify-keyspace-events"], "subscribers get ALL events. To get only these, send this line once with CONFIG SET. The cluster keeps it"),
-    (&["slowlog-", "latency-", "acllog-", "tracking-table"], "the file has no such setting. Some can be set with CONFIG SET"),
+    (&["slowlog-", "latency-", "acllog-", "tracking-table", "client-output"], "the file has no such setting. Some can be set with CONFIG SET"),
     (&["active", "lazyfree-", "hz", "dynamic-hz", "jemalloc", "oom-score", "disable-thp", "tcp-backlog", "lfu-",
         "maxmemory-", "client-", "locale-", "proto-"], "it tunes a part of Redis that Crema does not have"),
 ];

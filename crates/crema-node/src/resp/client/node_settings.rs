@@ -2,6 +2,7 @@
 
 use super::ClientState;
 use crate::resp::shared::FrontConfig;
+use crate::resp::shared::output_limits::OutputLimits;
 use crema_shard::NodeRequest;
 use crema_shard::message::EventClasses;
 use std::sync::atomic::Ordering;
@@ -14,6 +15,7 @@ pub(crate) enum NodeSetting {
     MaxCachedKeys(u64),
     MaxClients(usize),
     Notify(EventClasses),
+    OutputLimits(OutputLimits),
     SlowLogLen(usize),
     SlowerThan(i64),
 }
@@ -34,6 +36,10 @@ impl NodeSetting {
             NodeSetting::Notify(classes) => {
                 front.host_settings.lock().classes = Some(classes);
                 state.new_settings.push(NodeRequest::Notify(classes).encode());
+            }
+            NodeSetting::OutputLimits(limits) => {
+                *front.live.output_limits.lock().expect("no panic while held") = limits;
+                front.ledger.set_max_unread(limits.unread_bytes());
             }
             NodeSetting::SlowLogLen(len) => front.diagnostics.slow_log.set_max_len(len),
             NodeSetting::SlowerThan(micros) => {

@@ -7,6 +7,7 @@ use crate::resp::client::{ClientState, Context, NodeSetting};
 use crate::resp::commands::acl;
 use crate::resp::shared::diagnostics::slow_log;
 use crate::resp::shared::live::script_limit;
+use crate::resp::shared::output_limits::OutputLimits;
 use crate::setting_names::{ENCODINGS, MORE_COPIES, OF_CLUSTER};
 use crate::users::{DEFAULT, refusals};
 use bytes::{Bytes, BytesMut};
@@ -44,6 +45,7 @@ fn settings(ctx: &Context<'_>) -> Vec<(&'static str, String)> {
         ("availability-zone", front.zone.clone().unwrap_or_default()),
         ("bind", ctx.local.ip().to_string()),
         ("busy-reply-threshold", script_limit.to_string()),
+        ("client-output-buffer-limit", front.live.output_limits.lock().expect("no panic while held").to_string()),
         ("cluster-enabled", "yes".into()),
         ("databases", DATABASES.to_string()),
         ("dbfilename", backups.map(|backups| backups.latest()).unwrap_or_default()),
@@ -244,6 +246,9 @@ impl Assignment {
             _ if ENCODINGS.iter().any(|(known, _)| *known == name) => {
                 let number = number(i64::MIN..=i64::MAX).map(|n| n.to_string());
                 NodeSetting::Ignored(name, number.or_else(|why| size().map(|n| n.to_string()).map_err(|_| why))?)
+            }
+            "client-output-buffer-limit" => {
+                NodeSetting::OutputLimits(OutputLimits::default().with(present)?.with(&text)?)
             }
             "latency-monitor-threshold" => NodeSetting::LatencyThreshold(number(0..=i64::MAX)? as u64),
             "maxclients" => NodeSetting::MaxClients(number(1..=u32::MAX.into())? as usize),

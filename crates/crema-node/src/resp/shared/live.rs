@@ -1,6 +1,7 @@
 //! The settings that CONFIG SET can change for the cluster, as they hold at this node.
 
 use super::FrontConfig;
+use super::output_limits::OutputLimits;
 use arc_swap::ArcSwap;
 use crema_core::Epoch;
 use crema_shard::message::shared::{Setting, Shared};
@@ -25,6 +26,7 @@ pub(crate) struct LiveSettings {
     script_limit_ms: AtomicU64,
     /// Reports each change of the users or of these settings.
     pub changed: watch::Sender<()>,
+    pub output_limits: Mutex<OutputLimits>,
     /// What CONFIG SET has stored for settings without a meaning.
     pub ignored: Mutex<BTreeMap<&'static str, String>>,
 }

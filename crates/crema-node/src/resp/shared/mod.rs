@@ -6,6 +6,7 @@ pub(crate) mod cluster_port;
 pub(crate) mod diagnostics;
 pub(crate) mod live;
 pub(crate) mod mode;
+pub(crate) mod output_limits;
 pub(crate) mod pipeline_order;
 pub(crate) mod running_functions;
 pub(crate) mod scripts;
