@@ -243,7 +243,8 @@ macro_rules! settings { ($define:ident) => { $define! {
         { MEMORY, env = "CREMA_MAX_LOG_BYTES", flag = "SIZE", between("1mb", "1tb"), after = eviction }
         => max_log_bytes: usize = max_log_bytes.as_usize();
 
-    /// Memory that this node may use, at least 16mb. Without it, there is no limit.
+    /// Memory that this node may use, at least 16mb, or 0 for no limit.
+    /// Without it, a cluster that was created in a container fits itself to its containers. Others have no limit.
     /// At most three quarters are for keys and values. The rest is for logs and buffers.
     /// The smallest node of a shard limits the whole shard, so use the same value on all nodes.
     /// CONFIG SET maxmemory overrides it.

@@ -55,6 +55,9 @@ pub struct HostConfig {
     pub auto_voters: AutoVoters,
     /// Committed entries with so much work go to an apply thread, see [`crate::group::LEAST_LENT_WORK`]. `None` without one.
     pub least_lent_work: Option<usize>,
+    /// The `max_memory` that fits the container of a node without that setting. It holds only in a cluster that was
+    /// created with it, because an existing one may have more data.
+    pub container_memory: Option<u64>,
 }
 
 impl HostConfig {
@@ -83,6 +86,7 @@ impl HostConfig {
             memory: MemoryOptions::default(),
             auto_voters: AutoVoters::default(),
             least_lent_work: None,
+            container_memory: None,
         }
     }
 

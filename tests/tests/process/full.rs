@@ -21,14 +21,18 @@ fn node(flags: &[&str]) -> (Cluster, Client) {
     (cluster, client)
 }
 
-fn info(client: &mut Client, name: &str) -> u64 {
+pub(super) fn info(client: &mut Client, name: &str) -> u64 {
     let Value::Bulk(text) = client.call("INFO").unwrap() else { panic!("INFO is text") };
     let text = String::from_utf8(text).unwrap();
     text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':')?.parse().ok()).unwrap()
 }
 
 /// Sends each command for each number, in pipelines. Returns the first error.
-fn for_each(client: &mut Client, numbers: impl Iterator<Item = u64>, commands: &[&str]) -> Result<(), (u64, String)> {
+pub(super) fn for_each(
+    client: &mut Client,
+    numbers: impl Iterator<Item = u64>,
+    commands: &[&str],
+) -> Result<(), (u64, String)> {
     for numbers in Vec::from_iter(numbers).chunks(200) {
         let (mut bytes, sent) = (Vec::new(), numbers.iter().flat_map(|n| commands.iter().map(move |text| (*n, text))));
         for (number, text) in sent.clone() {
@@ -45,7 +49,7 @@ fn for_each(client: &mut Client, numbers: impl Iterator<Item = u64>, commands: &
     Ok(())
 }
 
-fn set(prefix: &str, bytes: usize) -> String {
+pub(super) fn set(prefix: &str, bytes: usize) -> String {
     format!("SET {prefix}# {}", "v".repeat(bytes))
 }
 
@@ -67,6 +71,31 @@ fn crema_after(dir: &Scratch, commands: &str) -> PathBuf {
     std::fs::write(&program, script).unwrap();
     std::fs::set_permissions(&program, PermissionsExt::from_mode(0o755)).unwrap();
     program
+}
+
+#[test]
+fn only_a_new_cluster_takes_its_limit_from_its_container() {
+    let (_turn, dir, inner) = (turn_alone().unwrap(), Scratch::new().unwrap(), Scratch::new().unwrap());
+    let files = "mount -t tmpfs none /sys/fs/cgroup; mkdir /sys/fs/cgroup/memory
+                 for file in memory.max memory/memory.limit_in_bytes; do echo 134217728 >/sys/fs/cgroup/$file; done";
+    let in_container = crema_after(&dir, &format!("exec unshare --mount {:?} \"$@\"", crema_after(&inner, files)));
+    let outside = binary::crema().unwrap();
+    for (first, flags, limit, line) in [
+        (&*in_container, &[][..], 57 * MB, "max_memory is 57mb, to fit"),
+        (&*in_container, &["--max-memory=0"], 0, "is open"),
+        (&*outside, &[], 0, "Set it to 57mb"),
+    ] {
+        let mut cluster = Cluster::ready_with(first, Keeps::Disk, 1, 1, flags).unwrap();
+        cluster.kill_all().unwrap();
+        cluster.set_program(&in_container);
+        restart_within(&mut cluster, 57 * MB);
+        let is_logged = || cluster.process(1).stderr().contains(line).then_some(()).ok_or(Failure::new(line));
+        eventually("a line in the log", PATIENCE, is_logged).unwrap();
+        let mut client = client(&cluster, 1);
+        assert_eq!(info(&mut client, "maxmemory"), limit);
+        let filled = for_each(&mut client, 0..7_000, &["SETRANGE key# 10000 v"]);
+        assert_eq!(filled.is_err_and(|(_, error)| error.starts_with("OOM")), limit > 0);
+    }
 }
 
 #[test]

@@ -179,9 +179,6 @@ impl Config {
         let initial_members = self.checked_initial_members()?;
         let seeds = SeedAddr::parse_all(&self.seeds).map_err(|e| ConfigError(format!("seeds: {e}")))?;
         self.check_ranges()?;
-        if self.max_memory == Some(ByteSize(0)) {
-            return bad("max_memory must be at least 16mb: leave it out for no limit");
-        }
         logs::parse(logs::or_default(&self.log))?;
         check_metadata(&self.metadata)?;
         self.check_advertise_host()?;

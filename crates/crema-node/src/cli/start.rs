@@ -10,6 +10,7 @@
 //!
 //! Exit code 2 means that a setting is wrong, and systemd then does not restart the node. All other failures give 1.
 
+use crate::byte_size::ByteSize;
 use crate::cli::CliError;
 use crate::cli::config::{Config, StartArgs};
 use crate::cli::occupied;
@@ -21,6 +22,8 @@ use crate::net::descriptors;
 use crate::node::{Node, StartError, bind};
 use crema_core::NodeId;
 use crema_gossip::secure::Security;
+use crema_shard::memory::plan::Plan;
+use crema_shard::message::shared::{LEAST_NODE_MEMORY, Setting};
 use rustix::process::{Signal as ProcessSignal, kill_process};
 use std::os::unix::process::ExitStatusExt;
 use std::time::Duration;
@@ -185,6 +188,21 @@ fn block_on_threads(threads: usize, main: impl Future<Output = Result<(), CliErr
     result
 }
 
+/// For a node in a container, without `max_memory`.
+fn report_container(node: &Node) {
+    let Some(fitting) = node.config().container_memory.map(ByteSize) else { return };
+    let shared = node.client().view().shared.clone();
+    match shared.number(Setting::MaxMemory) {
+        Some(_) => {}
+        None if shared.fits_containers() => {
+            tracing::info!("max_memory is {fitting}, to fit this container. Set another size, or 0 for no limit");
+        }
+        None => tracing::warn!(
+            "max_memory is not set, and the system kills this node if it outgrows its container. Set it to {fitting}, or to 0 for no limit"
+        ),
+    }
+}
+
 /// Runs the node in this process. A wrong setting is a [`CliError::Usage`]. An error that a later start may cure, such
 /// as an occupied address or a failing disk, is a [`CliError::Failed`].
 pub async fn run(args: &StartArgs) -> Result<(), CliError> {
@@ -192,7 +210,9 @@ pub async fn run(args: &StartArgs) -> Result<(), CliError> {
     let logs = crate::cli::logs::start(&config.log, config.log_format).map_err(CliError::Usage)?;
     let mut settings = StartArgs::resolve(&config).map_err(|e| CliError::Usage(e.to_string()))?;
     settings.node.record = args.record.clone().map(|path| RecordOptions { path, limit: args.record_limit.0 });
-    if settings.node.memory.max_memory > 0 {
+    let container = crate::memory::machine::container_bytes().filter(|_| config.max_memory.is_none());
+    settings.node.container_memory = container.map(|bytes| Plan::within(bytes).max_memory.max(LEAST_NODE_MEMORY));
+    if settings.node.memory.max_memory > 0 || container.is_some() {
         super::allocator::tune_for_limit();
     }
     descriptors::claim_process(1);
@@ -224,6 +244,7 @@ pub async fn run(args: &StartArgs) -> Result<(), CliError> {
     }
     let announce = async {
         if node.ready().await.is_ok() {
+            report_container(&node);
             let ready = format!("ready: node {} of cluster {}", config.node_id, config.cluster);
             say(config.log_format.line(tracing::Level::INFO, &ready));
         }

@@ -621,6 +621,7 @@ fn real_node(node: u64, members: &[u64]) -> RealNode {
     let peers = Peers::start(config, listener, channel.0.clone()).unwrap();
     let host = HostConfig {
         least_lent_work: None,
+        container_memory: None,
         node: NodeId(node),
         incarnation,
         boot: 0,

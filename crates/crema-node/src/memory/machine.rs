@@ -9,11 +9,18 @@ pub(crate) fn pool() -> u64 {
 
 /// Of the machine or of its control group, if that is lower.
 pub(crate) fn bytes() -> Option<u64> {
-    let total = meminfo_total(&std::fs::read_to_string("/proc/meminfo").ok()?)?;
-    let groups = std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
-    let limits = cgroup_files(&groups);
-    let limits = limits.iter().filter_map(|file| std::fs::read_to_string(file).ok()?.trim().parse().ok());
-    Some(limits.chain([total]).min().unwrap_or(total))
+    container_bytes().or_else(installed_bytes)
+}
+
+/// `None` unless a control group allows less than the machine has.
+pub(crate) fn container_bytes() -> Option<u64> {
+    let files = cgroup_files(&std::fs::read_to_string("/proc/self/cgroup").ok()?);
+    let limits = files.iter().filter_map(|file| std::fs::read_to_string(file).ok()?.trim().parse().ok());
+    limits.min().filter(|limit| Some(*limit) < installed_bytes())
+}
+
+fn installed_bytes() -> Option<u64> {
+    meminfo_total(&std::fs::read_to_string("/proc/meminfo").ok()?)
 }
 
 fn meminfo_total(meminfo: &str) -> Option<u64> {

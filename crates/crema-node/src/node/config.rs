@@ -131,6 +131,8 @@ macro_rules! define_node_config {
             pub auto_voters: AutoVoters,
             /// Whether `max_memory` limits the whole process. False in an embedding program.
             pub bound_resident: bool,
+            /// The `max_memory` of a node without that setting, if its cluster was created in a container.
+            pub container_memory: Option<u64>,
             /// Records everything that the node receives.
             pub record: Option<RecordOptions>,
             /// Sends traces of sampled requests.
@@ -174,6 +176,7 @@ macro_rules! define_node_config {
                     memory: MemoryOptions::default(),
                     auto_voters: AutoVoters { add: false, remove: false, after },
                     bound_resident: false,
+                    container_memory: None,
                     record: None,
                     traces: None,
                     $($($field: {
@@ -288,7 +291,7 @@ impl NodeConfig {
         if max_memory != 0 && !MAX_MEMORY.contains(&max_memory) {
             let [least, most] = [*MAX_MEMORY.start(), *MAX_MEMORY.end()].map(ByteSize);
             return Err(format!(
-                "max_memory must be between {least} and {most}, not {}; leave it out for no limit",
+                "max_memory must be between {least} and {most}, not {}; 0 means no limit",
                 ByteSize(max_memory)
             ));
         }

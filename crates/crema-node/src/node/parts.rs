@@ -77,7 +77,7 @@ pub(super) fn front_config(config: &NodeConfig, tls: ClientTls, clients: Arc<Led
     let mut front = FrontConfig::new(config.node_id, config.cluster.clone());
     front.tls = tls;
     front.run_id = hex(&crate::resp::shared::scripts::sha1(&random.to_le_bytes()));
-    front.threads = super::threads::count(config.threads, config.memory.max_memory);
+    front.threads = super::threads::count(config.threads, config.container_memory.unwrap_or(config.memory.max_memory));
     front.zone = config.metadata.get("zone").cloned();
     front.mode = config.redis_mode;
     front.sentinel_masters = config.sentinel_masters.clone();
@@ -95,7 +95,7 @@ pub(super) fn front_config(config: &NodeConfig, tls: ClientTls, clients: Arc<Led
     (front.live.idle_timeout_s, front.live.keepalive_s) = (config.idle_timeout_s, config.tcp_keepalive_s);
     front.deadline = config.request_deadline;
     front.limit_clients(config.max_clients, config.bind.serves_redis());
-    front.memory = config.memory;
+    (front.memory, front.live.container_memory) = (config.memory, config.container_memory);
     front.ledger = clients;
     front.durable = config.data_dir.is_some();
     front.min_replicas_to_write = config.min_replicas_to_write;

@@ -165,7 +165,8 @@ impl Stored {
         let thread = CoreThread::start().map_err(failed("cannot start the core thread"))?;
         let (mut on_disk, record) = (self.storage.as_mut().and_then(Opened::take_stored), config.record.clone());
         if let Some(on_disk) = on_disk.as_mut().filter(|_| config.bound_resident) {
-            on_disk.before_read = Some(super::compaction::during_restart(config.memory.max_memory));
+            on_disk.before_read =
+                Some(super::compaction::during_restart(config.container_memory.unwrap_or(config.memory.max_memory)));
         }
         let started = thread.handle().spawn(async { NodeHost::start(host, on_disk, record) }).await;
         let host = started.map_err(failed("cannot read the data directory"))?.map_err(StartError::Failed)?;
@@ -195,8 +196,12 @@ impl Stored {
             read_mode: config.reads,
             snapshot_chunk_bytes: SNAPSHOT_CHUNK_BYTES,
             memory: config.memory,
+            container_memory: config.container_memory,
             auto_voters: config.auto_voters,
-            least_lent_work: threads::least_lent_work(threads::count(config.threads, config.memory.max_memory)),
+            least_lent_work: threads::least_lent_work(threads::count(
+                config.threads,
+                config.container_memory.unwrap_or(config.memory.max_memory),
+            )),
             checkpoint_log_bytes: self.storage.as_ref().map(|_| config.checkpoint_log_bytes),
             min_replicas_to_write: config.min_replicas_to_write,
         })

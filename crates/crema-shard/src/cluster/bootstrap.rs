@@ -15,6 +15,7 @@
 //! it.
 
 use super::table::MetaState;
+use crate::message::shared::Shared;
 use crate::message::{Control, NodeAddrs};
 use crema_core::mutant::{Mutant, planted};
 use crema_core::{ClusterUuid, Incarnation, NodeId, WallTime};
@@ -39,6 +40,8 @@ pub struct BootstrapConfig {
     pub shards: u32,
     /// Whether it splits and merges them by itself.
     pub has_rules: bool,
+    /// See [`Shared::fits_containers`].
+    pub fits_containers: bool,
     /// Replicas of each shard.
     pub replication: u32,
     /// Random bits for the uuid and the secret.
@@ -345,7 +348,7 @@ impl Bootstrap {
             .collect();
         let uuid = ClusterUuid(u128::from(c.entropy[0]) << 64 | u128::from(c.entropy[1]));
         let state = MetaState::bootstrap(uuid, c.cluster.clone(), c.entropy[2], now, &members, c.shards, c.replication);
-        let state = state.with_rules(c.has_rules);
+        let state = MetaState { shared: Shared::initial(c.fits_containers).into(), ..state.with_rules(c.has_rules) };
         let record = state.encode();
         let hash = record_hash(&record);
         let others: Vec<NodeId> = c.members.iter().copied().filter(|m| *m != c.node).collect();
@@ -371,6 +374,7 @@ mod tests {
     fn config(node: u64, members: &[u64]) -> BootstrapConfig {
         BootstrapConfig {
             has_rules: false,
+            fits_containers: false,
             node: NodeId(node),
             incarnation: Incarnation(u128::from(node) * 100),
             addrs: NodeAddrs { raft: format!("127.0.0.1:{}", 9000 + node), ..NodeAddrs::default() },

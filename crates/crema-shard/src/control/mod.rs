@@ -75,6 +75,7 @@ impl ControlPlane {
             uuid: config.uuid,
             shards: config.shards,
             has_rules: config.has_rules,
+            fits_containers: config.container_memory.is_some(),
             replication: config.replication,
             entropy: config.entropy,
         });

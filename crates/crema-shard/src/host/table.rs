@@ -63,6 +63,9 @@ impl Host {
             return cx.out.notes.push(Note::Misfit(reason));
         }
         if cx.state.as_ref().map_or(state.shared.revision > 0, |before| before.shared != state.shared) {
+            if let Some(bytes) = cx.config.container_memory {
+                cx.config.memory.max_memory = if state.shared.fits_containers() { bytes } else { 0 };
+            }
             cx.replicas.tune(&state.shared, cx.config.memory, &mut cx.out);
             // The node of the change waits for it.
             self.due.heartbeat = now.mono;

@@ -29,10 +29,11 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// The largest plan that keeps its promise within so many bytes.
+    /// The plan for a container with so many bytes.
     pub fn within(bytes: u64) -> Plan {
-        // The system also counts code and the buffers of sockets.
-        Plan { max_memory: bytes.saturating_sub(2 * BASE_BYTES) / 10 * 9 }
+        // The system also counts code, the buffers of sockets, and the page cache.
+        let most = (bytes.saturating_sub(2 * BASE_BYTES) / 10 * 9).min(bytes / 4 * 3);
+        Plan { max_memory: most >> 20 << 20 }
     }
 
     /// The most anonymous memory of the process.

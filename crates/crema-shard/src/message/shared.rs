@@ -35,6 +35,8 @@ pub enum Name {
     Setting(Setting),
     /// How far the restore of a new cluster has come. Only the shell reads it. It needs cluster version 16.
     Restore,
+    /// A node without `max_memory` takes it from its container. Only a bootstrap sets this, from cluster version 17 on.
+    FitsContainers,
 }
 
 /// The settings that hold for the whole cluster.
@@ -101,6 +103,17 @@ impl Shared {
     pub fn node_memory(&self, configured: u64) -> u64 {
         self.number(Setting::MaxMemory)
             .map_or(configured, |bytes| if bytes == 0 { 0 } else { bytes.max(LEAST_NODE_MEMORY) })
+    }
+
+    /// See [`Name::FitsContainers`].
+    pub fn fits_containers(&self) -> bool {
+        self.entries.contains_key(&Name::FitsContainers)
+    }
+
+    /// Those of a new cluster.
+    pub(crate) fn initial(fits_containers: bool) -> Shared {
+        let entries = BTreeMap::from_iter(fits_containers.then(|| (Name::FitsContainers, Bytes::new())));
+        Shared { revision: entries.len() as u64, entries }
     }
 
     /// The keyspace notifications, if a command has chosen them.

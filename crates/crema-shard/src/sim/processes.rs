@@ -55,6 +55,7 @@ impl World {
             boot: if self.durable(id) { self.nodes[&id].process + 1 } else { 0 },
             cluster: "sim".into(),
             least_lent_work: self.options.least_lent_work,
+            container_memory: None,
             initial_members: (1..=self.options.nodes).map(NodeId).collect(),
             shards: self.options.shards,
             has_rules: self.options.has_rules,

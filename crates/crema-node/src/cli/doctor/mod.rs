@@ -133,7 +133,10 @@ async fn examine_node(args: &DoctorArgs, config: &Config, settings: &Settings, s
     checks.extend(machine::ports(&bound, own));
     checks.extend(seeds::advertised(config.advertise_host.as_deref()).await);
     checks.push(machine::open_files(machine::open_file_limit(), config.max_clients as u64));
-    checks.push(machine::memory(config.max_memory.map(|size| size.0), crate::memory::machine::bytes()));
+    checks.push(machine::memory(
+        config.max_memory.map(|size| size.0).filter(|bytes| *bytes > 0),
+        crate::memory::machine::bytes(),
+    ));
     checks.extend(machine::disk(config).await);
     checks.extend(seeds::checks(node, security).await);
     match running {

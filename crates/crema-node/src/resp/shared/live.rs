@@ -20,6 +20,8 @@ pub(crate) struct LiveSettings {
     /// The configured seconds; 0 for never.
     pub idle_timeout_s: u64,
     pub keepalive_s: u64,
+    /// See [`crema_shard::HostConfig::container_memory`].
+    pub container_memory: Option<u64>,
     /// From `table`: the seconds plus 1, or 0 if it has none.
     idle_override_s: AtomicU64,
     /// From `table`, or 0.
@@ -63,12 +65,16 @@ impl FrontConfig {
     }
 
     pub(crate) fn memory(&self) -> MemoryOptions {
-        self.memory.overridden_by(&self.live.table())
+        MemoryOptions { max_memory: self.configured_memory(), ..self.memory }.overridden_by(&self.live.table())
+    }
+
+    fn configured_memory(&self) -> u64 {
+        self.live.container_memory.filter(|_| self.live.table().fits_containers()).unwrap_or(self.memory.max_memory)
     }
 
     /// The limit of the process; 0 for none.
     pub(crate) fn node_memory(&self) -> u64 {
-        self.live.table().node_memory(self.memory.max_memory)
+        self.live.table().node_memory(self.configured_memory())
     }
 
     /// 0 for never.
