@@ -71,7 +71,7 @@ impl Account {
         }
     }
 
-    /// A reservation without bytes. See [`Reservation::resize`].
+    /// A reservation without bytes. See [`Reservation::grow_to`].
     pub fn reservation(self: &Arc<Self>, class: Class) -> Reservation {
         Reservation { account: self.clone(), bytes: 0, unallocated: 0, class, state: State::Pooled }
     }
@@ -143,16 +143,16 @@ impl Reservation {
         self.state == State::InTurn
     }
 
-    /// Asks for so many bytes in all. It keeps its present bytes unless the answer is [`Admission::Granted`].
-    pub fn resize(&mut self, cost: Cost) -> Admission {
+    /// Grows to this cost. It keeps its present bytes unless the answer is [`Admission::Granted`].
+    pub fn grow_to(&mut self, cost: Cost) -> Admission {
         let account = self.account.clone();
-        let (ledger, more) = (&account.ledger, cost.bytes.saturating_sub(self.bytes));
+        let (ledger, more) = (&account.ledger, cost.pooled.saturating_sub(self.bytes));
         if !self.has_turn() && (more == 0 || account.take_share(more)) {
             self.set_bytes(self.bytes + more);
             self.leave_queue();
             return Admission::Granted;
         }
-        if more == 0 {
+        if self.has_turn() && cost.bytes <= self.bytes {
             ledger.add_demand(cost);
             return Admission::Granted;
         }

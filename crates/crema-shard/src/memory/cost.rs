@@ -4,6 +4,8 @@ use crema_core::command::{Cmd, Row, table};
 
 /// A string exists so many times at once: in its request, as an upload, and as a value.
 const LEAST_COPIES: u64 = 3;
+/// The nodes of the other replicas fill their pools, too, and upload as much to this one.
+const FOREIGN_COPIES: u64 = 2;
 /// The arguments of a script are in its request, its upload, Lua, its command, the write set, the effects and their entry.
 const SCRIPT_COPIES: u64 = 7;
 /// A script can write only a third of the memory that is left for data.
@@ -16,7 +18,9 @@ const MANY_ARGUMENTS: usize = 1024;
 /// The memory of a request, a reply or a worker, in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Cost {
-    /// What it reserves.
+    /// What it reserves in the pool.
+    pub pooled: u64,
+    /// What it reserves in its turn, where the measured process shows what other nodes send.
     pub bytes: u64,
     /// The part of these that is allocated already.
     pub allocated: u64,
@@ -29,7 +33,7 @@ pub struct Cost {
 impl Cost {
     /// Of a reply, or of a value that a worker builds. It can meet an equal one from another node.
     pub fn of_value(bytes: u64) -> Cost {
-        Cost { bytes, allocated: 0, peak: 2 * bytes, stored: 2 * bytes / LEAST_COPIES }
+        Cost { pooled: bytes, bytes, allocated: 0, peak: 2 * bytes, stored: 2 * bytes / LEAST_COPIES }
     }
 
     /// Of the worker that runs a script with so many bytes. Its request and its upload exist already.
@@ -81,7 +85,7 @@ impl Size {
     /// For so many [copies](Size::copies). The worker that makes the last one reserves it itself.
     pub fn cost(self, copies: u64) -> Cost {
         let (bytes, weight) = ((copies - 1) * self.bytes + self.operation_bytes, self.weight());
-        Cost { bytes, allocated: 0, peak: copies * weight, stored: weight + weight / 2 }
+        Cost { pooled: (copies + FOREIGN_COPIES) * weight, bytes, allocated: 0, peak: copies * weight, stored: weight + weight / 2 }
     }
 
     /// Whether any command of this size can need more. It saves the lookup for [`Size::cut_to`].

@@ -30,7 +30,7 @@ fn node(data_mb: u64, resident_mb: u64) -> Arc<Ledger> {
 #[track_caller]
 fn ask(account: &Arc<Account>, class: Class, mb: u64, expected: Admission) -> Reservation {
     let mut reservation = account.reservation(class);
-    assert_eq!(reservation.resize(Cost::of_value(mb * MB)), expected);
+    assert_eq!(reservation.grow_to(Cost::of_value(mb * MB)), expected);
     reservation
 }
 
@@ -58,7 +58,7 @@ fn small_requests_pass_while_large_ones_take_turns_in_the_order_of_arrival() {
     let [first, mut second, mut third] = [Granted, Queued, Queued].map(|is| ask(&ledger.open(), Class::Request, 5, is));
     assert!(!ask(&ledger.open(), Class::Request, 4, Granted).has_turn());
     drop(first);
-    assert_eq!([&mut third, &mut second].map(|one| one.resize(Cost::of_value(5 * MB))), [Queued, Granted]);
+    assert_eq!([&mut third, &mut second].map(|one| one.grow_to(Cost::of_value(5 * MB))), [Queued, Granted]);
     drop((second, third));
     assert_eq!((ledger.used(), ledger.queued()), (0, 0));
 }
@@ -71,7 +71,7 @@ fn a_request_with_the_turn_gets_its_reply_but_the_next_reply_goes_to_the_end() {
     let mut other = ask(&ledger.open(), Class::Reply, 5, Queued);
     let [reply, mut next] = [Granted, Queued].map(|is| ask(&client, Class::Reply, 5, is));
     drop((request, reply));
-    assert_eq!([&mut next, &mut other].map(|one| one.resize(Cost::of_value(5 * MB))), [Queued, Granted]);
+    assert_eq!([&mut next, &mut other].map(|one| one.grow_to(Cost::of_value(5 * MB))), [Queued, Granted]);
 }
 
 #[test]
@@ -81,7 +81,7 @@ fn replies_from_several_shards_that_do_not_fit_together_all_complete() {
     let mut replies = Vec::from_iter((0..5).map(|_| begin(ledger.open())));
     for _ in 0..5 * 16 {
         for (whole, part, client) in &mut replies {
-            if part.resize(Cost::of_value(3 * MB)) == Granted {
+            if part.grow_to(Cost::of_value(3 * MB)) == Granted {
                 whole.add(std::mem::replace(part, client.reservation(Class::Part)));
             }
         }
@@ -103,9 +103,9 @@ fn data_gives_way_to_the_turn_and_only_for_a_while() {
     let (ledger, whole) = (node(190, 220), data_limit(256 * MB));
     let (mut request, cost) = (ledger.open().reservation(Class::Request), Size::of(40 << 20, 3, || b"set").cost(3));
     assert!(ledger.for_data() >= whole);
-    assert_eq!((request.resize(cost), ledger.for_data() / MB), (Queued, 116));
+    assert_eq!((request.grow_to(cost), ledger.for_data() / MB), (Queued, 116));
     RESIDENT.set(150 * MB);
-    assert_eq!(request.resize(cost), Granted);
+    assert_eq!(request.grow_to(cost), Granted);
     for (seconds, is_over) in [(9, false), (10, true)] {
         ledger.follow(116 * MB, 0, 0, at(seconds));
         assert_eq!(ledger.for_data() >= whole, is_over);
@@ -118,7 +118,7 @@ fn without_room_a_request_is_refused_and_a_stored_value_stays_readable() {
         let ledger = node(150, 400);
         let mut reservation = ask(&ledger.open(), class, 30, Queued);
         ledger.follow(150 * MB, 150 * MB, 0, at(5));
-        assert_eq!(reservation.resize(Cost::of_value(30 * MB)), expected);
+        assert_eq!(reservation.grow_to(Cost::of_value(30 * MB)), expected);
         assert!(ledger.max_room() / MB == 138 && ledger.for_data() > 190 * MB, "these keys must stay");
     }
 }
@@ -130,7 +130,7 @@ fn a_running_worker_counts_before_it_has_allocated() {
     assert!(ledger.reserve_work(cost, false).is_none() && ledger.reserve_work(cost, true).is_some());
     let mut request = ask(&ledger.open(), Class::Request, 150, Queued);
     drop(worker);
-    assert_eq!(request.resize(cost), Granted);
+    assert_eq!(request.grow_to(cost), Granted);
 }
 
 #[test]

@@ -111,8 +111,11 @@ impl Connection {
             if self.state.login.is_unchecked() {
                 self.follow_users(view);
             }
-            if self.state.multi.is_none() && self.reserved.planned(now.mono) {
-                return Pause::Turn;
+            if self.reserved.is_arriving() && self.state.multi.is_none() {
+                self.end_run(view);
+                if self.reserved.planned(self.queue.next_token(), now.mono) {
+                    return Pause::Turn;
+                }
             }
         }
     }

@@ -68,6 +68,11 @@ impl Queue {
     }
 
     #[inline]
+    pub(super) fn first_token(&self) -> Token {
+        Token(self.first_number)
+    }
+
+    #[inline]
     pub(super) fn first(&self) -> Option<&InFlight> {
         self.commands.front()
     }

@@ -4,12 +4,14 @@
 //!   arriving --planned--> executing --answered--> unread --the client has read it--> the next client's turn
 //! ```
 //!
-//! Only those with the turn get beyond the first stage. The account counts the buffers of the others instead.
+//! One in the pool ends with its result. The account counts the buffers of that reply instead.
 
 use crate::clock;
 use crema_core::MonoTime;
 use crema_shard::memory::{Account, Admission, Class, Cost, Reservation};
 use std::sync::Arc;
+use std::collections::VecDeque;
+use crema_shard::Token;
 use std::time::Duration;
 
 /// A turn ends so long after its request was planned. Its shard may be stuck, and those of the others not.
@@ -19,6 +21,9 @@ const EXECUTES_FOR: Duration = Duration::from_secs(2);
 pub(super) struct Reserved {
     /// For the command at the front of the input, and for its transaction.
     arriving: Option<Reservation>,
+    /// Planned requests in the pool, each with the token behind it.
+    pooled: VecDeque<(Reservation, Token)>,
+    /// The planned request with the turn.
     executing: Option<(Reservation, MonoTime)>,
     unread: Vec<Reservation>,
 }
@@ -28,7 +33,8 @@ impl Reserved {
     #[inline]
     pub(super) fn bytes(&self) -> u64 {
         let executing = self.executing.iter().map(|(reservation, _)| reservation);
-        self.arriving.iter().chain(executing).chain(&self.unread).map(Reservation::bytes).sum()
+        let pooled = self.pooled.iter().map(|(reservation, _)| reservation);
+        self.arriving.iter().chain(pooled).chain(executing).chain(&self.unread).map(Reservation::bytes).sum()
     }
 
     #[inline]
@@ -43,7 +49,7 @@ impl Reserved {
     }
 
     pub(super) fn admit(&mut self, account: &Arc<Account>, cost: Cost) -> Admission {
-        self.arriving.get_or_insert_with(|| account.reservation(Class::Request)).resize(cost)
+        self.arriving.get_or_insert_with(|| account.reservation(Class::Request)).grow_to(cost)
     }
 
     pub(super) fn drop_arriving(&mut self) {
@@ -51,9 +57,12 @@ impl Reserved {
     }
 
     /// The arriving request is planned. Returns whether it has the turn.
-    #[inline]
-    pub(super) fn planned(&mut self, now: MonoTime) -> bool {
-        let Some(mut reservation) = self.arriving.take().filter(Reservation::has_turn) else { return false };
+    pub(super) fn planned(&mut self, behind: Token, now: MonoTime) -> bool {
+        let Some(mut reservation) = self.arriving.take() else { return false };
+        if !reservation.has_turn() {
+            self.pooled.push_back((reservation, behind));
+            return false;
+        }
         reservation.set_allocated(Class::Request);
         self.executing = Some((reservation, now));
         true
@@ -68,7 +77,15 @@ impl Reserved {
         self.unread.len() > before
     }
 
-    /// Frees what has passed its last stage.
+    /// All requests before this one have their replies.
+    #[inline]
+    pub(super) fn answered_before(&mut self, first_open: Token) {
+        while self.pooled.front().is_some_and(|(_, behind)| *behind <= first_open) {
+            self.pooled.pop_front();
+        }
+    }
+
+    /// Ends the turn after its last stage.
     pub(super) fn advance(&mut self, is_answered: bool, is_read: bool) {
         let executed = self.executing.take_if(|(_, since)| is_answered || clock::mono().since(*since) >= EXECUTES_FOR);
         self.unread.extend(executed.map(|(reservation, _)| reservation));

@@ -125,6 +125,7 @@ impl Connection {
     pub(super) fn release_memory(&mut self, pause: Pause) -> bool {
         let is_within_request = pause == Pause::Starved && (!self.input.can_park() || self.state.multi.is_some());
         self.progress.update(&self.link.info.account, is_within_request || self.output.is_due(), clock::mono);
+        self.reserved.answered_before(self.queue.first_token());
         if !self.phase.plans() {
             self.reserved.drop_arriving();
         }

@@ -24,7 +24,7 @@ impl Need {
     ) -> Poll<Result<Option<Reservation>, OpError>> {
         let Some(account) = account else { return Poll::Ready(Ok(None)) };
         let new = || account.reservation(if is_part { Class::Part } else { Class::Reply });
-        match self.queued.get_or_insert_with(new).resize(Cost::of_value(self.bytes.into())) {
+        match self.queued.get_or_insert_with(new).grow_to(Cost::of_value(self.bytes.into())) {
             Admission::Granted => Poll::Ready(Ok(self.queued.take())),
             Admission::Queued => Poll::Pending,
             Admission::Refused => Poll::Ready(Err(OpError::ReplyTooLarge)),

@@ -314,7 +314,7 @@ fn room_of(r: &Request) -> u32 {
 
 fn take_turn(account: &Arc<Account>) -> Reservation {
     let mut reservation = account.reservation(Class::Reply);
-    assert!(reservation.resize(Cost::of_value(100_000)) == Admission::Granted && reservation.has_turn());
+    assert!(reservation.grow_to(Cost::of_value(100_000)) == Admission::Granted && reservation.has_turn());
     reservation
 }
 
