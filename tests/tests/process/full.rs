@@ -155,7 +155,7 @@ fn the_memory_of_small_values_is_used_again_for_large_ones_and_an_alert_comes_be
 fn a_full_node_refuses_more_keys_at_once_than_it_has_room_for() {
     let (_cluster, mut client) = node(&["--max-memory=64mb", NO_DEADLINE]);
     for_each(&mut client, 0..5_000, &[&set("key", 8_000)]).unwrap();
-    let keys = |count| format!("key{:040}{}", 0, " absent".repeat(count));
+    let keys = |count| format!("key{:040}{}", 0, " a-key-that-is-absent-and-has-a-long-name".repeat(count));
     // The node counts its keys from time to time.
     eventually("a refusal", PATIENCE, || match client.call(&format!("EXISTS {}", keys(200_000))).unwrap() {
         Value::Error(text) if text.contains("such a command can have") => Ok(()),

@@ -16,7 +16,7 @@ use crate::extras::author::Author;
 use crate::extras::offers::ValueOffer;
 use crate::extras::session::Forecast;
 use crate::ids::ShardId;
-use crate::limits::{MAX_UPLOAD_BYTES, PLAIN_EFFECTS_BYTES, TARGET_ENTRY_BYTES};
+use crate::limits::{MAX_UPLOAD_BYTES, PLAIN_EFFECTS_BYTES, PLAIN_OPS, TARGET_ENTRY_BYTES};
 use crate::log::codec::OpsRef;
 use crate::log::commit::{Decision, Step, encode_reply};
 use crate::mutant::{Mutant, planted};
@@ -120,7 +120,11 @@ pub(super) fn run(
         let write_set = write_set(base.clone(), None);
         let mut runner = Runner::new(&start, engine, &write_set);
         write_set.begin_request(Reach::All);
-        if let Some(replies) = runner.execute(&together.ops).ok().and_then(|all| together.replies(all, &start)) {
+        if let Some(replies) = runner
+            .execute(together.ops.iter().copied(), together.ops.len())
+            .ok()
+            .and_then(|all| together.replies(all, &start))
+        {
             runner.bytes = write_set.effects_bytes();
             return attempt(start, requests, runner, replies);
         }
@@ -319,20 +323,17 @@ impl<'j> Runner<'j> {
             write_set.check().map_err(Unfinished::Failed)?;
         }
         let block = OpsRef::trusted(CrossShard::inner(&request.ops)).map_err(|_| OpError::EngineFailed)?;
-        // A reply can exist twice, while it moves to the list of the request.
-        crate::task::announce_memory(0, (block.len() * size_of::<(Op<'_>, Reply, Reply)>()) as u64);
-        let mut ops = Vec::with_capacity(block.len());
-        ops.extend(block.iter());
-        let reply = match ops[..] {
-            [op] if op == CrossShard::nothing() => Reply::Int(0),
+        crate::task::announce_memory(0, (block.len() * size_of::<Reply>()) as u64);
+        let reply = match block.iter().next().filter(|_| block.len() == 1) {
+            Some(op) if op == CrossShard::nothing() => Reply::Int(0),
             // It only moves elements, and workers must be able to empty a full shard.
-            [Op::Block(block)] => {
+            Some(Op::Block(block)) => {
                 let (reply, held_bytes) = try_across(block, &**write_set, |op| write_set.execute(op));
                 write_set.check().map_err(Unfinished::Failed)?;
                 self.bytes += held_bytes;
                 reply
             }
-            _ => self.execute(&ops)?,
+            _ => self.execute(block.iter(), block.len())?,
         };
         // `Decide` has the replies, and perhaps all effects.
         let most = if write_set.allows_large() { MAX_UPLOAD_BYTES - PLAIN_EFFECTS_BYTES } else { PLAIN_EFFECTS_BYTES };
@@ -343,19 +344,24 @@ impl<'j> Runner<'j> {
         Ok(reply)
     }
 
-    fn execute(&mut self, ops: &[Op<'_>]) -> Result<Reply, Unfinished> {
+    fn execute<'o>(&mut self, ops: impl Iterator<Item = Op<'o>>, count: usize) -> Result<Reply, Unfinished> {
         let write_set = self.write_set;
-        let (conditions, rest) = ops.split_at(ops.iter().take_while(|op| op.is_condition()).count());
-        let mut replies = write_set.execute_each(conditions);
+        // Decoded operations are large, so only one group of them exists at a time.
+        let (mut rest, mut group) = (ops.peekable(), Vec::with_capacity(count.min(PLAIN_OPS)));
+        group.extend(std::iter::from_fn(|| rest.next_if(|op| op.is_condition())));
+        let mut replies = write_set.execute_each(&group);
         write_set.check().map_err(Unfinished::Failed)?;
         if replies.iter().any(Reply::is_error) {
             return Ok(Reply::Error(OpError::WatchedKeyChanged));
         }
         let (mut budget, mut may_overdraw) = (write_set.own_shard().budget(), true);
         let is_script = |op: &Op<'_>| matches!(op, Op::RunScript(_));
-        for group in rest.chunk_by(|a, b| !is_script(a) && !is_script(b)) {
+        while let Some(first) = rest.next() {
+            let others = std::iter::from_fn(|| rest.next_if(|op| !is_script(&first) && !is_script(op)));
+            group.clear();
+            group.extend([first].into_iter().chain(others).take(PLAIN_OPS));
             let (done, effects_bytes) = (replies.len(), write_set.effects_bytes());
-            if let [Op::RunScript(script)] = group {
+            if let Op::RunScript(script) = &first {
                 let mut reply = BytesMut::new();
                 let result = write_set.run_script(self.engine, *script, &mut reply);
                 if let Some(number) = write_set.script_times.passed_by.take().filter(|_| result.is_ok()) {
@@ -368,18 +374,20 @@ impl<'j> Runner<'j> {
                 self.has_run_script = true;
                 self.count_script(*script);
             } else {
-                match write_set.execute_each(group) {
+                match write_set.execute_each(&group) {
                     all if replies.is_empty() => replies = all,
-                    more => replies.extend(more),
+                    more => {
+                        replies.reserve_exact(count - done);
+                        replies.extend(more);
+                    }
                 }
                 write_set.check().map_err(Unfinished::Failed)?;
             }
-            may_overdraw &=
-                write_set.effects_bytes() == effects_bytes || is_script(&group[0]) && write_set.may_overdraw();
+            may_overdraw &= write_set.effects_bytes() == effects_bytes || is_script(&first) && write_set.may_overdraw();
             replies[done..].iter().try_for_each(|reply| budget.add_reply(reply.size()))?;
         }
         self.check_memory(may_overdraw)?;
-        Ok(if ops.len() == 1 { replies.swap_remove(0) } else { Reply::Array(replies) })
+        Ok(if count == 1 { replies.swap_remove(0) } else { Reply::Array(replies) })
     }
 
     fn check_memory(&mut self, may_overdraw: bool) -> Result<(), Unfinished> {

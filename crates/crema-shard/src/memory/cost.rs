@@ -10,7 +10,7 @@ const FOREIGN_COPIES: u64 = 2;
 const SCRIPT_COPIES: u64 = 7;
 /// A script can write only a third of the memory that is left for data.
 const SCRIPT_DATA_COPIES: u64 = 3;
-/// The memory of a decoded operation and its reply.
+/// A decoded operation at the connection. Later, its reply and its place in a write set.
 const OPERATION_BYTES: u64 = 112;
 /// Fewer arguments are not worth the lookup of their command.
 const MANY_ARGUMENTS: usize = 1024;
@@ -85,7 +85,13 @@ impl Size {
     /// For so many [copies](Size::copies). The worker that makes the last one reserves it itself.
     pub fn cost(self, copies: u64) -> Cost {
         let (bytes, weight) = ((copies - 1) * self.bytes + self.operation_bytes, self.weight());
-        Cost { pooled: (copies + FOREIGN_COPIES) * weight, bytes, allocated: 0, peak: copies * weight, stored: weight + weight / 2 }
+        Cost {
+            pooled: (copies + FOREIGN_COPIES) * weight,
+            bytes,
+            allocated: 0,
+            peak: copies * weight,
+            stored: weight + weight / 2,
+        }
     }
 
     /// Whether any command of this size can need more. It saves the lookup for [`Size::cut_to`].
@@ -97,8 +103,7 @@ impl Size {
     /// The bytes that such a request may have in so much `room`, if it has more.
     pub fn cut_to(self, copies: u64, room: u64) -> Option<u64> {
         let copies = if copies == SCRIPT_COPIES { copies + SCRIPT_DATA_COPIES } else { copies };
-        // The node of the client can be the one that executes the request. Then it has the operations twice.
-        let needs = copies * self.bytes + 2 * self.operation_bytes;
+        let needs = copies * self.bytes + self.operation_bytes;
         (needs > room).then(|| (u128::from(self.bytes) * u128::from(room) / u128::from(needs)) as u64)
     }
 }

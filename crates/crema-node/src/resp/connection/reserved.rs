@@ -8,10 +8,10 @@
 
 use crate::clock;
 use crema_core::MonoTime;
-use crema_shard::memory::{Account, Admission, Class, Cost, Reservation};
-use std::sync::Arc;
-use std::collections::VecDeque;
 use crema_shard::Token;
+use crema_shard::memory::{Account, Admission, Class, Cost, Reservation};
+use std::collections::VecDeque;
+use std::sync::Arc;
 use std::time::Duration;
 
 /// A turn ends so long after its request was planned. Its shard may be stuck, and those of the others not.
