@@ -3,6 +3,7 @@
 use super::cost::Cost;
 use super::ledger::{Admission, Ledger};
 use super::queue::{Class, Turn};
+use crate::input::Token;
 use crema_core::mutant::{Mutant, planted};
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
@@ -20,6 +21,7 @@ pub struct Account {
     pub(super) unread: AtomicU64,
     /// See [`super::relief::Progress`].
     pub(super) stalled_ms: AtomicU64,
+    first_open: AtomicU64,
     waker: OnceLock<Waker>,
 }
 
@@ -28,7 +30,7 @@ impl Ledger {
     pub fn open(self: &Arc<Self>) -> Arc<Account> {
         let (ledger, id) = (self.clone(), self.accounts_opened.fetch_add(1, Relaxed));
         let (held, reserved, unread, stalled_ms, waker) = Default::default();
-        Arc::new(Account { ledger, id, held, reserved, unread, stalled_ms, waker })
+        Arc::new(Account { ledger, id, held, reserved, unread, stalled_ms, first_open: u64::MAX.into(), waker })
     }
 }
 
@@ -51,6 +53,17 @@ impl Account {
     /// Bytes of the messages that wait for it. Other clients may share them, so they are not in [`Account::bytes`].
     pub fn unread(&self) -> u64 {
         self.unread.load(Relaxed)
+    }
+
+    /// For a client that gets its replies in order: this one comes next.
+    #[inline]
+    pub fn set_first_open(&self, token: Token) {
+        self.first_open.store(token.0, Relaxed);
+    }
+
+    /// Whether this reply would only join many others that wait behind an earlier one. Each would end its turn unread.
+    pub(crate) fn would_pile_up(&self, token: Token) -> bool {
+        token.0 > self.first_open.load(Relaxed) && self.held.load(Relaxed) > self.ledger.pool() / 2
     }
 
     /// Sets the bytes in the buffers. Only the connection's task may call this.

@@ -2,6 +2,7 @@
 
 use super::account::Account;
 use super::ledger::Ledger;
+use super::plan::SMALL_CLIENT_BYTES;
 use crema_core::MonoTime;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -74,7 +75,9 @@ pub fn choose<C>(ledger: &Ledger, mut clients: Vec<C>, account_of: impl Fn(&C) -
     clients.sort_by_cached_key(bytes_of);
     // One client may exceed the pool with the reply of a write, as long as no other one waits.
     let others = ledger.pooled().saturating_sub(clients.last().map_or(0, bytes_of));
-    if lacks_room || ledger.is_short() && queued > 0 || others > ledger.pool() {
+    // A stalled client can be blocked in a write, and wait for the memory to read ahead.
+    let are_several = clients.iter().filter(|client| bytes_of(client) > SMALL_CLIENT_BYTES).count() > 1;
+    if lacks_room || ledger.is_short() && (queued > 0 || are_several) || others > ledger.pool() {
         let (mut stalled, tolerated) = (clients.iter().map(bytes_of).sum::<u64>(), ledger.pool() / 4);
         while let Some(largest) = clients.pop().filter(|_| stalled > tolerated) {
             stalled = stalled.saturating_sub(bytes_of(&largest));

@@ -171,8 +171,7 @@ fn the_largest_stalled_clients_leave_a_full_pool_and_those_that_read_stay() {
         client
     });
     let gone = || Vec::from_iter(choose(&ledger, clients.to_vec(), |c| c).iter().map(|client| client.bytes() / MB));
-    assert!(gone().is_empty(), "no client needs their memory");
-    let _next = ask(&ledger.open(), Class::Reply, 1, Granted);
+    assert!(choose(&ledger, vec![&*clients[3]], |c| c).is_empty(), "no other client needs its memory");
     assert_eq!(gone(), [40, 20]);
 }
 

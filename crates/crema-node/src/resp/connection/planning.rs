@@ -95,6 +95,7 @@ impl Connection {
                     return Pause::Gets;
                 }
                 if gets.answered > 0 {
+                    self.reserved.drop_arriving();
                     continue;
                 }
             }

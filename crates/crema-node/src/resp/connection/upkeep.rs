@@ -103,6 +103,10 @@ impl Connection {
     fn admit(&mut self, size: Size, queued_bytes: usize, now: MonoTime) -> bool {
         let copies = Size::copies(self.input.name(), self.state.multi.is_some());
         let cost = Cost { allocated: (queued_bytes + self.input.bytes().len()) as u64, ..size.cost(copies) };
+        // It has arrived, and asks again after the pause. Reads may need the turn meanwhile.
+        if self.link.info.is_paused.load(Ordering::Relaxed) && self.link.front.pause.lasts(now) {
+            return true;
+        }
         // The transaction gets an error that names the size that fits.
         if cost.bytes > self.link.front.ledger.max_room() {
             return true;
@@ -123,10 +127,12 @@ impl Connection {
     /// Call this when the socket has taken what it can. Returns whether that has ended the connection's turn.
     #[inline]
     pub(super) fn release_memory(&mut self, pause: Pause) -> bool {
-        let is_within_request = pause == Pause::Starved && (!self.input.can_park() || self.state.multi.is_some());
+        let has_request = !self.input.can_park() || self.state.multi.is_some();
+        let is_within_request = has_request && pause == Pause::Starved;
         self.progress.update(&self.link.info.account, is_within_request || self.output.is_due(), clock::mono);
         self.reserved.answered_before(self.queue.first_token());
-        if !self.phase.plans() {
+        self.link.info.account.set_first_open(self.queue.first_token());
+        if !has_request || !self.phase.plans() || pause == Pause::Paused {
             self.reserved.drop_arriving();
         }
         self.reserved.is_ending_turn() && {
@@ -134,6 +140,7 @@ impl Connection {
                 self.output.is_due() && (self.queue.bytes() + self.output.len()) as u64 > SMALL_CLIENT_BYTES;
             let is_answered = self.sequencer.open() == 0 || self.blocked.is_some();
             self.reserved.advance(is_answered, !is_unread && !self.has_heavy_reply());
+            self.lacks_memory_since.take_if(|_| !self.reserved.is_ending_turn());
             !self.reserved.is_ending_turn()
         }
     }

@@ -232,10 +232,15 @@ impl ClientPause {
         self.writes_until.store(0, Ordering::Relaxed);
     }
 
+    #[inline]
+    pub(crate) fn lasts(&self, now: MonoTime) -> bool {
+        self.writes_until.load(Ordering::Relaxed) > now.0
+    }
+
     /// Whether a command must wait. Those that can end the pause never do. `queued` is the open transaction.
     #[inline]
     pub(crate) fn holds(&self, now: MonoTime, row: &Row, mut queued: impl Iterator<Item = &'static Row>) -> bool {
-        if self.writes_until.load(Ordering::Relaxed) <= now.0 || row.name.starts_with("client|") {
+        if !self.lasts(now) || row.name.starts_with("client|") {
             return false;
         }
         let has_effect = |row: &Row| row.may_write() || matches!(row.cmd, Cmd::Publish(_));

@@ -200,6 +200,24 @@ async fn large_requests_take_turns_where_there_is_no_memory_for_all() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn no_turn_stays_with_an_idle_or_a_paused_client() {
+    pace_clock();
+    let rig = leased(|_| Verdict::Execute).await;
+    let (ledger, mut stream) = (rig.front.ledger.clone(), rig.connect().await);
+    ledger.set_limit(MB);
+    let other = ledger.open();
+    other.set_held(MB);
+    say(&mut stream, &bytes_of(&["GET", &"k".repeat(900)]).repeat(30), &"$-1\r\n".repeat(30)).await;
+    until(|| ledger.queued() == 0).await;
+
+    rig.front.pause.begin(crema_core::MonoTime(u64::MAX), true);
+    stream.write_all(&bytes_of(&["SET", "a", &"v".repeat(300_000)])).await.unwrap();
+    until(|| rig.front.clients()[0].is_paused.load(Ordering::Relaxed) && ledger.queued() == 0).await;
+    rig.front.pause.end();
+    hear(&mut stream, "+OK\r\n").await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn clients_that_never_finish_their_requests_make_room_for_others() {
     pace_clock();
     let rig = proxy().await;

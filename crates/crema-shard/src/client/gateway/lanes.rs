@@ -376,8 +376,8 @@ impl Lanes {
         if lane.open.reads > lane.open.large_reads {
             return self.waiting_for_memory.push_back(id);
         }
-        let (needs, is_part) = (need.bytes, lane.held.front().is_some_and(|read| read.token.is_of_part()));
-        let mut reservation = match need.poll(account.as_ref(), is_part) {
+        let (needs, token) = (need.bytes, lane.held.front().map_or(Token(0), |read| read.token));
+        let mut reservation = match need.poll(account.as_ref(), token) {
             Poll::Pending => return self.waiting_for_memory.push_back(id),
             Poll::Ready(Ok(reservation)) => reservation,
             Poll::Ready(Err(error)) => {

@@ -65,7 +65,7 @@ impl LongRead {
     ) -> Result<Option<(NodeId, Request)>, OpError> {
         self.most = account.map_or(MAX_REPLY_BYTES as u64, |account| account.ledger().max_reply_bytes());
         if let Some(need) = &mut self.needs {
-            let Poll::Ready(reservation) = need.poll(account, request.token.is_of_part()) else { return Ok(None) };
+            let Poll::Ready(reservation) = need.poll(account, request.token) else { return Ok(None) };
             (request.room, self.reservation, self.needs) = (need.bytes, reservation?, None);
         }
         let target = flows.target(request.to);

@@ -1,5 +1,6 @@
 //! A read waits for the memory of a reply that exceeds its room.
 
+use crate::input::Token;
 use crate::memory::{Account, Admission, Class, Cost, Reservation};
 use crema_core::OpError;
 use std::sync::Arc;
@@ -20,9 +21,14 @@ impl Need {
     pub(super) fn poll(
         &mut self,
         account: Option<&Arc<Account>>,
-        is_part: bool,
+        token: Token,
     ) -> Poll<Result<Option<Reservation>, OpError>> {
         let Some(account) = account else { return Poll::Ready(Ok(None)) };
+        let is_part = token.is_of_part();
+        if !is_part && account.would_pile_up(token) {
+            self.queued = None;
+            return Poll::Pending;
+        }
         let new = || account.reservation(if is_part { Class::Part } else { Class::Reply });
         match self.queued.get_or_insert_with(new).grow_to(Cost::of_value(self.bytes.into())) {
             Admission::Granted => Poll::Ready(Ok(self.queued.take())),

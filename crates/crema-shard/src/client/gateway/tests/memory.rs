@@ -37,3 +37,17 @@ fn each_read_waits_beyond_its_deadline_but_not_for_ever() {
         assert_eq!(results(is_long, &[PATIENCE + 6]), [REFUSED]);
     }
 }
+
+#[test]
+fn replies_do_not_pile_up_behind_an_open_request() {
+    let (mut r, account) = (Rig::new(), Ledger::new(150_000).open());
+    r.g.connection_opened(ConnId(9), account.clone());
+    account.set_held(100_000);
+    r.submit(9, 3, false);
+    let id = r.sent()[0].1.id;
+    r.answer(id, Answer::Larger(100_000));
+    for (first_open, sent) in [(1, 0), (3, 1)] {
+        account.set_first_open(Token(first_open));
+        assert_eq!((r.sent().len(), account.ledger().queued()), (sent, sent));
+    }
+}
