@@ -62,6 +62,8 @@ mod remote;
 mod restores;
 #[path = "process/settings.rs"]
 mod settings;
+#[path = "process/sizes.rs"]
+mod sizes;
 #[path = "process/splits.rs"]
 mod splits;
 #[path = "process/starting.rs"]
