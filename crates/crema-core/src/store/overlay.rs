@@ -13,6 +13,7 @@ use crate::limits::DATABASES;
 use crate::slot::{Slot, SlotRange};
 use crate::value::{Edit, Entry, ValueType};
 use bytes::Bytes;
+use smallvec::SmallVec;
 use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -170,7 +171,7 @@ pub(crate) type Name = (u8, Vec<u8>);
 #[derive(Default)]
 struct Layer {
     /// By their cursor of SCAN.
-    changed: BTreeMap<u64, Vec<Changed>>,
+    changed: BTreeMap<u64, SmallVec<[Changed; 1]>>,
     /// Whether the keys of the table are deleted.
     flushed: bool,
     /// With those of the table.
@@ -324,9 +325,9 @@ impl Overlay {
         // After its leader has stepped down, the table may change. Then the totals are wrong, but are not used.
         layer.keys = (layer.keys + u64::from(new.is_some())).saturating_sub(old_bytes.is_some().into());
         layer.bytes = (layer.bytes + new_bytes).saturating_sub(old_bytes.unwrap_or(0));
-        let same_cursor = layer.changed.entry(cursor).or_insert_with(|| Vec::with_capacity(1));
+        let same_cursor = layer.changed.entry(cursor).or_default();
         let new = Changed { deleted: new.is_none(), record: new.unwrap_or_else(|| Record::without_value(&key)) };
-        let replaced = same_cursor.extract_if(.., |changed| changed.record.is(&key)).next();
+        let replaced = same_cursor.iter().position(|changed| changed.record.is(&key)).map(|at| same_cursor.remove(at));
         self.held = self.held + new.record.bytes_without_tree()
             - replaced.map_or(0, |changed| changed.record.bytes_without_tree());
         if new.record.tree().is_some() && new.record.entry().value.kind == ValueType::STRING {
