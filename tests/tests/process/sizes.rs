@@ -54,9 +54,7 @@ fn an_empty_node_returns_one_value_a_hundred_times() {
 
 #[test]
 fn a_full_node_returns_a_large_part_of_its_data_at_once() {
-    for (shards, mb, count, bytes) in
-        [(1, 64, 210, 100_000), (3, 64, 2_100, 10_000)]
-    {
+    for (shards, mb, count, bytes) in [(1, 64, 210, 100_000), (3, 64, 2_100, 10_000)] {
         within_promise((3, shards), mb, REFUSES, |cluster, client| {
             fill(client, bytes);
             (1..=3).for_each(|node| expect_values(&mut connect(cluster, node), 0..count, bytes));
