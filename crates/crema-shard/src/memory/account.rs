@@ -5,7 +5,7 @@ use super::ledger::{Admission, Ledger};
 use super::queue::{Class, Turn};
 use crate::input::Token;
 use crema_core::mutant::{Mutant, planted};
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
 use std::task::Waker;
 
@@ -21,6 +21,7 @@ pub struct Account {
     pub(super) unread: AtomicU64,
     /// See [`super::relief::Progress`].
     pub(super) stalled_ms: AtomicU64,
+    pub(super) needs_pool: AtomicBool,
     first_open: AtomicU64,
     waker: OnceLock<Waker>,
 }
@@ -29,8 +30,18 @@ impl Ledger {
     /// An account for a new client.
     pub fn open(self: &Arc<Self>) -> Arc<Account> {
         let (ledger, id) = (self.clone(), self.accounts_opened.fetch_add(1, Relaxed));
-        let (held, reserved, unread, stalled_ms, waker) = Default::default();
-        Arc::new(Account { ledger, id, held, reserved, unread, stalled_ms, first_open: u64::MAX.into(), waker })
+        let (held, reserved, unread, stalled_ms, needs_pool, waker) = Default::default();
+        Arc::new(Account {
+            ledger,
+            id,
+            held,
+            reserved,
+            unread,
+            stalled_ms,
+            needs_pool,
+            first_open: u64::MAX.into(),
+            waker,
+        })
     }
 }
 
@@ -61,7 +72,7 @@ impl Account {
         self.first_open.store(token.0, Relaxed);
     }
 
-    /// Whether this reply would only join many others that wait behind an earlier one. Each would end its turn unread.
+    /// Whether this reply must wait: an earlier one is open, and the client holds more than half of the pool.
     pub(crate) fn would_pile_up(&self, token: Token) -> bool {
         token.0 > self.first_open.load(Relaxed) && self.held.load(Relaxed) > self.ledger.pool() / 2
     }

@@ -18,7 +18,7 @@ const MANY_ARGUMENTS: usize = 1024;
 /// The memory of a request, a reply or a worker, in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Cost {
-    /// What it reserves in the pool.
+    /// What it reserves in the pool, where the buffers of its connection count separately.
     pub pooled: u64,
     /// What it reserves in its turn, where the measured process shows what other nodes send.
     pub bytes: u64,
@@ -86,7 +86,7 @@ impl Size {
     pub fn cost(self, copies: u64) -> Cost {
         let (bytes, weight) = ((copies - 1) * self.bytes + self.operation_bytes, self.weight());
         Cost {
-            pooled: (copies + FOREIGN_COPIES) * weight,
+            pooled: (copies - 1 + FOREIGN_COPIES) * weight,
             bytes,
             allocated: 0,
             peak: copies * weight,

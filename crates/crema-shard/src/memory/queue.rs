@@ -75,7 +75,7 @@ impl Queue {
         client.reservations -= 1;
         if client.reservations == 0 {
             self.clients.remove(&id);
-            self.order.remove(self.order.iter().position(|other| *other == id)?);
+            self.order.remove(self.order.iter().position(|other| *other == id).expect("each client has a place"));
         } else if was_served && self.turn.total() == 0 && !planted(Mutant::StarvedRequest) {
             self.order.rotate_left(1);
         } else {

@@ -2,7 +2,6 @@
 
 use super::account::Account;
 use super::ledger::Ledger;
-use super::plan::SMALL_CLIENT_BYTES;
 use crema_core::MonoTime;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -42,9 +41,11 @@ impl Progress {
     }
 
     /// Call this only while the socket has nothing to do, so that a slow node blames no client. Returns the wait.
-    pub fn report(&self, account: &Account, now: MonoTime) -> Duration {
+    /// A client `needs_pool` if it is blocked in a write, and its connection lacks the memory to read ahead.
+    pub fn report(&self, account: &Account, needs_pool: bool, now: MonoTime) -> Duration {
         let waited = self.waits_since.map_or(Duration::ZERO, |since| now.since(since));
         account.stalled_ms.store(waited.as_millis() as u64, Relaxed);
+        account.needs_pool.store(needs_pool, Relaxed);
         waited
     }
 }
@@ -75,9 +76,8 @@ pub fn choose<C>(ledger: &Ledger, mut clients: Vec<C>, account_of: impl Fn(&C) -
     clients.sort_by_cached_key(bytes_of);
     // One client may exceed the pool with the reply of a write, as long as no other one waits.
     let others = ledger.pooled().saturating_sub(clients.last().map_or(0, bytes_of));
-    // A stalled client can be blocked in a write, and wait for the memory to read ahead.
-    let are_several = clients.iter().filter(|client| bytes_of(client) > SMALL_CLIENT_BYTES).count() > 1;
-    if lacks_room || ledger.is_short() && (queued > 0 || are_several) || others > ledger.pool() {
+    let has_waiter = queued > 0 || clients.iter().any(|client| account_of(client).needs_pool.load(Relaxed));
+    if lacks_room || ledger.is_short() && has_waiter || others > ledger.pool() {
         let (mut stalled, tolerated) = (clients.iter().map(bytes_of).sum::<u64>(), ledger.pool() / 4);
         while let Some(largest) = clients.pop().filter(|_| stalled > tolerated) {
             stalled = stalled.saturating_sub(bytes_of(&largest));

@@ -39,7 +39,7 @@ fn stall(account: &Account, moved_bytes: usize) {
     progress.update(account, true, || at(0));
     progress.moved(moved_bytes);
     progress.update(account, true, || at(0).after(PATIENCE / 2));
-    progress.report(account, at(0).after(PATIENCE));
+    progress.report(account, false, at(0).after(PATIENCE));
 }
 
 #[test]
@@ -171,7 +171,10 @@ fn the_largest_stalled_clients_leave_a_full_pool_and_those_that_read_stay() {
         client
     });
     let gone = || Vec::from_iter(choose(&ledger, clients.to_vec(), |c| c).iter().map(|client| client.bytes() / MB));
-    assert!(choose(&ledger, vec![&*clients[3]], |c| c).is_empty(), "no other client needs its memory");
+    assert!(gone().is_empty(), "no client needs their memory");
+    let mut pipeline = Progress::default();
+    pipeline.update(&clients[0], true, || at(0));
+    pipeline.report(&clients[0], true, at(1));
     assert_eq!(gone(), [40, 20]);
 }
 

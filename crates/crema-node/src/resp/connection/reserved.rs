@@ -4,7 +4,7 @@
 //!   arriving --planned--> executing --answered--> unread --the client has read it--> the next client's turn
 //! ```
 //!
-//! One in the pool ends with its result. The account counts the buffers of that reply instead.
+//! A reservation in the pool ends when its request has a reply. The account counts the buffers beside it.
 
 use crate::clock;
 use crema_core::MonoTime;
@@ -21,7 +21,7 @@ const EXECUTES_FOR: Duration = Duration::from_secs(2);
 pub(super) struct Reserved {
     /// For the command at the front of the input, and for its transaction.
     arriving: Option<Reservation>,
-    /// Planned requests in the pool, each with the token behind it.
+    /// Planned requests in the pool, each with the token of the next request.
     pooled: VecDeque<(Reservation, Token)>,
     /// The planned request with the turn.
     executing: Option<(Reservation, MonoTime)>,
@@ -29,12 +29,17 @@ pub(super) struct Reserved {
 }
 
 impl Reserved {
-    /// So many bytes of the connection's buffers count in the ledger already.
+    /// So many bytes of the connection's buffers are beyond the pool.
     #[inline]
     pub(super) fn bytes(&self) -> u64 {
         let executing = self.executing.iter().map(|(reservation, _)| reservation);
-        let pooled = self.pooled.iter().map(|(reservation, _)| reservation);
-        self.arriving.iter().chain(pooled).chain(executing).chain(&self.unread).map(Reservation::bytes).sum()
+        self.arriving
+            .iter()
+            .filter(|arriving| arriving.has_turn())
+            .chain(executing)
+            .chain(&self.unread)
+            .map(Reservation::bytes)
+            .sum()
     }
 
     #[inline]

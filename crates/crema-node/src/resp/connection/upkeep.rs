@@ -103,7 +103,7 @@ impl Connection {
     fn admit(&mut self, size: Size, queued_bytes: usize, now: MonoTime) -> bool {
         let copies = Size::copies(self.input.name(), self.state.multi.is_some());
         let cost = Cost { allocated: (queued_bytes + self.input.bytes().len()) as u64, ..size.cost(copies) };
-        // It has arrived, and asks again after the pause. Reads may need the turn meanwhile.
+        // A paused command reserves again after the pause. Reads may need the turn meanwhile.
         if self.link.info.is_paused.load(Ordering::Relaxed) && self.link.front.pause.lasts(now) {
             return true;
         }
@@ -130,9 +130,15 @@ impl Connection {
         let has_request = !self.input.can_park() || self.state.multi.is_some();
         let is_within_request = has_request && pause == Pause::Starved;
         self.progress.update(&self.link.info.account, is_within_request || self.output.is_due(), clock::mono);
-        self.reserved.answered_before(self.queue.first_token());
+        // A blocking command may wait for ever.
+        self.reserved.answered_before(if self.blocked.is_some() {
+            self.queue.next_token()
+        } else {
+            self.queue.first_token()
+        });
         self.link.info.account.set_first_open(self.queue.first_token());
-        if !has_request || !self.phase.plans() || pause == Pause::Paused {
+        let is_small = || self.state.multi.as_ref().map_or(0, Multi::bytes) as u64 <= SMALL_CLIENT_BYTES;
+        if self.input.can_park() && is_small() || !self.phase.plans() || pause == Pause::Paused {
             self.reserved.drop_arriving();
         }
         self.reserved.is_ending_turn() && {
@@ -147,8 +153,9 @@ impl Connection {
 
     /// Call this with each timer. Returns whether the client and the node would wait for each other for ever.
     pub(super) fn report_stall(&mut self) -> bool {
-        let waited = self.progress.report(&self.link.info.account, clock::mono());
-        let is_deadlock = waited >= READ_AHEAD_PATIENCE && self.stuck_at().is_some() && self.is_too_far_ahead();
+        let needs_pool = self.stuck_at().is_some() && self.is_too_far_ahead();
+        let waited = self.progress.report(&self.link.info.account, needs_pool, clock::mono());
+        let is_deadlock = needs_pool && waited >= READ_AHEAD_PATIENCE;
         if is_deadlock {
             report_eviction(&self.link.front, &self.link.info);
         }
