@@ -47,14 +47,14 @@ pub(crate) const MAX_KEEPALIVE_S: u64 = 32_767;
 
 /// Linux would take megabytes, and report room only when a third has left. A slow reader would then look stalled.
 #[cfg(target_os = "linux")]
-const UNSENT_BYTES: u32 = 256 * 1024;
+const KERNEL_UNSENT_BYTES: u32 = 256 * 1024;
 
 /// Idle connections are probed after `keepalive`, to detect a machine that has vanished.
 pub(crate) fn prepare_socket(stream: &tokio::net::TcpStream, keepalive: std::time::Duration) -> std::io::Result<()> {
     stream.set_nodelay(true)?;
     // Some sandboxes lack this option.
     #[cfg(target_os = "linux")]
-    let _ = socket2::SockRef::from(stream).set_tcp_notsent_lowat(UNSENT_BYTES);
+    let _ = socket2::SockRef::from(stream).set_tcp_notsent_lowat(KERNEL_UNSENT_BYTES);
     if keepalive.is_zero() {
         return Ok(());
     }

@@ -66,7 +66,7 @@ use window::Window;
 
 /// The task yields after this many commands. Otherwise clients that send lease reads without end would block their
 /// thread, which may be the one of the driver.
-pub(crate) const TURN: u64 = MAX_IN_FLIGHT as u64;
+pub(crate) const YIELD_COMMANDS: u64 = MAX_IN_FLIGHT as u64;
 /// Time for a client to read its last replies.
 const LINGER: Duration = Duration::from_secs(2);
 /// Most bytes read and discarded in that time.
@@ -112,7 +112,7 @@ struct Connection {
     /// How many were planned.
     commands: u64,
     /// `commands` at the last yield.
-    turn: u64,
+    yielded_at: u64,
     /// Bytes that the socket has read or written since the last yield for them.
     socket_bytes: usize,
     /// It is on a blocking thread.
@@ -199,7 +199,7 @@ impl Connection {
             lacks_memory_since: None,
             login_deadline: None,
             commands: 0,
-            turn: 0,
+            yielded_at: 0,
             socket_bytes: 0,
             may_block: false,
             heavy_pause: None,
@@ -325,16 +325,16 @@ impl Connection {
         }
     }
 
-    /// Whether it can go on without an event. It yields if its turn is over.
+    /// Whether it can go on without an event. It yields if that is due.
     async fn has_work(&mut self, pause: Pause) -> bool {
-        if pause == Pause::Turn || self.commands - self.turn >= TURN {
+        if pause == Pause::Yield || self.commands - self.yielded_at >= YIELD_COMMANDS {
             tokio::task::yield_now().await;
-            self.turn = self.commands;
+            self.yielded_at = self.commands;
         }
         let pause_is_over = match pause {
             Pause::Blocked => self.blocked.is_none(),
             Pause::Gets => self.sequencer.open() == 0,
-            _ => pause == Pause::Turn,
+            _ => pause == Pause::Yield,
         };
         if pause_is_over || self.has_old_rights() {
             return true;

@@ -300,7 +300,7 @@ fn read_here(ctx: &Context<'_>, state: &mut ClientState, row: &Row, op: &Op<'_>,
         if let Ok(ReplyRef::Bulk(value)) = reply
             && value.len() >= LARGE_VALUE
         {
-            reservation = state.info.account.try_reserve(value.len() as u64);
+            reservation = state.info.account.reserve_share(value.len() as u64);
             fits = reservation.is_some();
         }
         match reply {
@@ -348,7 +348,7 @@ fn read_together(
     let replies = together::read(&reads.collect::<Option<Vec<_>>>()?, ctx.clock)?;
     let bytes: usize = replies.iter().map(Reply::size).sum();
     if bytes >= LARGE_VALUE {
-        state.reservations.push(state.info.account.try_reserve(bytes as u64)?);
+        state.reservations.push(state.info.account.reserve_share(bytes as u64)?);
     }
     if format::combine(out, state.proto, &replies, row.format, row.name) {
         replies.iter().for_each(|reply| format::reply(out, state.proto, reply, Format::Plain, row.name));

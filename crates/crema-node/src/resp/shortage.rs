@@ -26,7 +26,7 @@ pub(super) fn report_eviction(front: &FrontConfig, client: &ClientInfo) {
         let name = String::from_utf8_lossy(&client.name()).into_owned();
         tracing::warn!(
             addr = %client.peer, name, bytes, used, limit, left_out,
-            "client disconnected: clients need more memory than they may have, and this one neither reads nor sends"
+            "client disconnected: clients need more memory than they may have, and this one hardly reads or sends"
         );
     }
 }

@@ -1,7 +1,7 @@
 //! Tests of the Redis listeners with real sockets and a fake driver.
 
 use crate::net::credentials::Secret;
-use crate::resp::connection::{MAX_IN_FLIGHT, TURN};
+use crate::resp::connection::{MAX_IN_FLIGHT, YIELD_COMMANDS};
 use crate::resp::server::{Server, ServerHandle};
 use crate::resp::shared::{FrontConfig, ListenerKind};
 use crate::resp::shortage::relieve;
@@ -499,7 +499,7 @@ async fn a_flood_of_reads_does_not_block_other_tasks() {
         }
     })
     .await;
-    assert!(most <= TURN, "{most} commands in a row");
+    assert!(most <= YIELD_COMMANDS, "{most} commands in a row");
     sender.join().unwrap();
     let received = in_time(tokio::task::spawn_blocking(|| receiver.join().unwrap())).await.unwrap();
     assert_eq!(received, total as u64 * 5, "every reply is $-1 and its line end");

@@ -101,7 +101,7 @@ impl Account {
     }
 
     /// Reserves a part of the pool, for a reply that has another way if this fails.
-    pub fn try_reserve(self: &Arc<Self>, bytes: u64) -> Option<Reservation> {
+    pub fn reserve_share(self: &Arc<Self>, bytes: u64) -> Option<Reservation> {
         self.take_share(bytes).then(|| self.pooled(bytes))
     }
 

@@ -95,7 +95,7 @@ impl Ledger {
         self.max_memory.store(plan.max_memory, Relaxed);
     }
 
-    /// Call this about ten times a second while there is a promise. The pool leaves what data has `given_up` alone, or
+    /// Call this about ten times a second while there is a promise. The pool excludes what data has `given_up`, or
     /// data would never get it back.
     pub fn follow(&self, data_bytes: u64, fixed_bytes: u64, given_up: u64, now: MonoTime) {
         let Some(plan) = self.plan() else { return };

@@ -1,4 +1,4 @@
-//! The memory of a node beside its data. See `docs/design/memory.md`.
+//! The memory of a node beside its data. See `docs/design/ledger.md`.
 //!
 //! ```text
 //!   Reservation --fits the pool-----------------------------------------> granted

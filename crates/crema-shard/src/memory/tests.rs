@@ -86,7 +86,7 @@ fn replies_from_several_shards_that_do_not_fit_together_all_complete() {
             }
         }
         assert_eq!(ledger.used(), replies.iter().map(|(whole, ..)| whole.bytes()).sum());
-        assert!(ledger.open().try_reserve(MB).is_some(), "a small reply passes");
+        assert!(ledger.open().reserve_share(MB).is_some(), "a small reply passes");
         replies.retain(|(whole, ..)| whole.bytes() < 48 * MB);
     }
     assert_eq!((replies.len(), ledger.used(), ledger.queued()), (0, 0, 0));

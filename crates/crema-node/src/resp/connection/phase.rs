@@ -34,7 +34,7 @@ pub(super) enum Pause {
     /// By a blocking command.
     Blocked,
     /// Other tasks must run.
-    Turn,
+    Yield,
     /// A blocking thread must plan the next command.
     Heavy,
     Ended,

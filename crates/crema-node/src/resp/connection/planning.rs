@@ -5,7 +5,7 @@ use super::gets::{self, GetGroup, Gets};
 use super::inflight::{AnsweredBy, InFlight};
 use super::output::MAX_HOLD;
 use super::phase::{Pause, Phase};
-use super::{Connection, TURN, input, resending};
+use super::{Connection, YIELD_COMMANDS, input, resending};
 use crate::clock;
 use crate::resp::client::{Context, Plan, Replies};
 use crate::resp::commands::{acl, clients, pubsub};
@@ -23,9 +23,9 @@ use crema_shard::{ClientRequest, ConnId, RoutingView, Token};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// The task also yields after this time. See [`TURN`].
-const TURN_TIME: Duration = Duration::from_micros(100);
-/// It reads the clock after so many commands. So a turn takes some, also if the machine pauses this thread all the time.
+/// The task also yields after this time. See [`YIELD_COMMANDS`].
+const YIELD_TIME: Duration = Duration::from_micros(100);
+/// It reads the clock after so many commands. So it plans some, also if the machine pauses this thread all the time.
 const TIMED_COMMANDS: u64 = 16;
 /// How long a command waits for a leader that MOVED can name. Together with the driver's decision this stays below 500
 /// ms.
@@ -80,8 +80,8 @@ impl Connection {
         loop {
             if self.commands - timed >= TIMED_COMMANDS && !self.input.is_empty() {
                 timed = self.commands;
-                if clock::mono().since(now.mono) >= TURN_TIME {
-                    return Pause::Turn;
+                if clock::mono().since(now.mono) >= YIELD_TIME {
+                    return Pause::Yield;
                 }
             }
             if let Err(pause) = self.find_command(limits, view) {
@@ -115,7 +115,7 @@ impl Connection {
             if self.reserved.is_arriving() && self.state.multi.is_none() {
                 self.end_run(view);
                 if self.reserved.planned(self.queue.next_token(), now.mono) {
-                    return Pause::Turn;
+                    return Pause::Yield;
                 }
             }
         }
@@ -159,8 +159,8 @@ impl Connection {
         if self.is_full() {
             return Err(Pause::Full);
         }
-        if self.commands - self.turn >= TURN {
-            return Err(Pause::Turn);
+        if self.commands - self.yielded_at >= YIELD_COMMANDS {
+            return Err(Pause::Yield);
         }
         match self.input.poll(self.state.authenticated && !self.state.login.is_of_sentinel(), limits) {
             Ok(false) => Err(Pause::Starved),

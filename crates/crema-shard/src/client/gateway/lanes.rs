@@ -391,7 +391,7 @@ impl Lanes {
             && let Some(read) = lane.held.pop_front()
         {
             lane.open.admit(flows, ShardRequest { room: needs, ..read }, reservation.take());
-            reservation = account.as_ref().and_then(|account| account.try_reserve(needs.into()));
+            reservation = account.as_ref().and_then(|account| account.reserve_share(needs.into()));
             if reservation.is_none() {
                 break;
             }
