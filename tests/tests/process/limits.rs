@@ -87,7 +87,7 @@ fn large_jobs_are_taken_completely_or_stay() {
 fn an_evicting_node_refuses_only_what_can_never_fit_and_evicts_nothing_for_it() {
     let _turn = turn().unwrap();
     let (_cluster, mut c) = one_node(&["--max-memory=16mb", "--eviction=allkeys-lru"]);
-    // Data gets 12 MB. That falls to 6 MB at some moment if the program is unoptimised, because its code counts, too.
+    // Data gets 12 MB. That can fall to 6 MB while the process is large.
     // One of these strings fits in both cases, and four in neither.
     let writes = ["b", "c", "d", "e"].map(|key| format!("SETBIT {key} 30000000 1"));
     let writes = writes.each_ref().map(String::as_str);
@@ -104,7 +104,7 @@ fn an_evicting_node_refuses_only_what_can_never_fit_and_evicts_nothing_for_it() 
 #[test]
 fn a_long_pipeline_is_served_within_the_memory_of_clients_and_closed_beyond_it() {
     let _turn = turn().unwrap();
-    // The code of an unoptimised program counts, too. Clients get about 18 MB: for 12 MB of commands, but 42 MB of replies.
+    // Clients get about 25 MB: for 12 MB of commands, but 42 MB of replies.
     let (mut cluster, mut c) = one_node(&["--max-memory=48mb"]);
     let (key, value) = ("k".repeat(40), "v".repeat(200));
     expect(&mut c, &format!("SET {key} {value}"), Value::ok());
