@@ -128,6 +128,17 @@ fn a_subscriber_is_disconnected_at_the_limit_that_config_set_gives() {
     });
 }
 
+#[test]
+fn a_script_does_not_rely_on_memory_that_other_shards_have_taken() {
+    within_promise((1, 3), 256, EVICTS, |_, client| {
+        for_each(client, 0..1_900, &[&set("{b}", 100_000)]).unwrap();
+        client.call("FLUSHALL").unwrap();
+        for_each(client, 0..2_300, &[&set("{a}", 100_000)]).unwrap();
+        let script = "for i = 1, 4000 do redis.call('set', KEYS[1] .. i, ARGV[1]) end return 1";
+        assert_eq!(client.words(&["EVAL", script, "1", "{b}", &"v".repeat(10_000)]).unwrap(), Value::Int(1));
+    });
+}
+
 /// Requests of 100 bytes to 6 MB. Each must succeed.
 fn random_requests(client: &mut Client, seed: u64) {
     let mut rng = Rng::new(seed);

@@ -323,7 +323,6 @@ impl<'j> Runner<'j> {
             write_set.check().map_err(Unfinished::Failed)?;
         }
         let block = OpsRef::trusted(CrossShard::inner(&request.ops)).map_err(|_| OpError::EngineFailed)?;
-        crate::task::announce_memory(0, (block.len() * size_of::<Reply>()) as u64);
         let reply = match block.iter().next().filter(|_| block.len() == 1) {
             Some(op) if op == CrossShard::nothing() => Reply::Int(0),
             // It only moves elements, and workers must be able to empty a full shard.

@@ -1,4 +1,4 @@
-//! A worker thread waits until the process has room for its large allocations.
+//! Workers that only read wait until the process has room. Those that write never do: their shard waits for them.
 
 use crema_core::ShardId;
 use crema_shard::Ledger;
@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// A worker then goes on without room, because its shard may wait for it.
+/// Work then goes on without room, because eviction may not help.
 const PATIENCE: Duration = Duration::from_secs(1);
 /// After a wait in vain, growing work does not wait again for so long.
 const RETRY_AFTER: Duration = Duration::from_secs(10);
@@ -19,17 +19,15 @@ const CHECK: Duration = Duration::from_millis(2);
 
 thread_local! {
     static LEDGER: RefCell<Option<Arc<Ledger>>> = const { RefCell::new(None) };
+    static IS_READ: Cell<bool> = const { Cell::new(false) };
     static GAVE_UP: Cell<Option<Instant>> = const { Cell::new(None) };
 }
 
-/// Call this on a worker thread, before its work. Data gives way to the scratch memory of a read. For a write, its
-/// shard has made room already, and a demand would take that away again.
+/// Call this on a worker thread, before its work.
 pub(crate) fn begin(ledger: &Arc<Ledger>, is_read: bool) {
     LEDGER.set(Some(ledger.clone()));
-    crema_core::task::set_memory_gate(match is_read {
-        true => |held, more| wait_for_scratch(held, more, Cost::of_value(held + more / 2)),
-        false => |held, more| wait_for_scratch(held, more, Cost::default()),
-    });
+    IS_READ.set(is_read);
+    crema_core::task::set_memory_gate(wait_for_scratch);
 }
 
 /// That of this thread, if so many bytes can endanger its promise.
@@ -38,21 +36,21 @@ fn ledger_for(bytes: u64) -> Option<Arc<Ledger>> {
     LEDGER.with_borrow(|ledger| ledger.as_ref().filter(is_large).cloned())
 }
 
-/// Blocks until the worker can allocate these bytes.
+/// Counts bytes that the worker is about to allocate.
 pub(crate) fn reserve(cost: Cost) -> Option<Work> {
     let (ledger, began) = (ledger_for(cost.bytes)?, Instant::now());
     loop {
-        match ledger.reserve_work(cost, began.elapsed() > PATIENCE) {
+        match ledger.reserve_work(cost, !IS_READ.get() || began.elapsed() > PATIENCE) {
             None => std::thread::sleep(CHECK),
             work => return work,
         }
     }
 }
 
-fn wait_for_scratch(held: u64, more: u64, demand: Cost) {
+fn wait_for_scratch(held: u64, more: u64) {
     let (Some(ledger), began) = (ledger_for(held + more), Instant::now()) else { return };
-    while ledger.room() < more {
-        ledger.add_demand(demand);
+    while IS_READ.get() && ledger.room() < more {
+        ledger.add_demand(Cost::of_value(held + more / 2));
         if GAVE_UP.get().is_some_and(|at| at.elapsed() < RETRY_AFTER) {
             return;
         }
@@ -63,7 +61,7 @@ fn wait_for_scratch(held: u64, more: u64, demand: Cost) {
     }
 }
 
-/// Whether a job with so much scratch memory should stop, before its worker has to wait. `None` for a small job.
+/// Whether a job with so much scratch memory should stop. `None` for a small job.
 pub(crate) fn lacks_room_for_job(scratch_bytes: u64) -> Option<bool> {
     // The last of the three copies of its writes does not exist yet.
     Some(ledger_for(scratch_bytes)?.room() < scratch_bytes / 3 + STEP_BYTES)
