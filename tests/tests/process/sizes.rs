@@ -66,9 +66,9 @@ fn a_full_node_returns_a_large_part_of_its_data_at_once() {
 fn one_command_deletes_all_keys_of_a_full_node() {
     for (shards, command) in [(1, "DEL"), (3, "UNLINK")] {
         within_promise((1, shards), 64, REFUSES, |_, client| {
-            let value = "v".repeat(280);
+            let value = "v".repeat(287);
             for page in 0.. {
-                let sets = Vec::from_iter((0..200).map(|n| format!("SET products::{page:05}{n:05} {value}")));
+                let sets = Vec::from_iter((0..200).map(|n| format!("SET users::{page:03}{n:03} {value}")));
                 if for_each(client, 0..1, &Vec::from_iter(sets.iter().map(String::as_str))).is_err() {
                     break;
                 }

@@ -112,7 +112,7 @@ mod tests {
             let size = Size::of(18 * arguments, arguments, || name.as_bytes());
             SizeLimits { room, ..SizeLimits::PLAIN }.exceeded_by(size, false, || name.as_bytes())
         };
-        for (name, most) in [("mget", 108_433), ("del", 97_826), ("srem", 250_000)] {
+        for (name, most) in [("mget", 81_081), ("del", 75_000), ("srem", 250_000)] {
             assert_eq!(exceeded(name, most, 18_000_000), None, "{name}");
             let Some(Exceeded::Memory(bytes)) = exceeded(name, 400_000, 18_000_000) else { panic!("{name}") };
             assert_eq!(bytes as usize / 18, most, "{name}");

@@ -10,7 +10,7 @@ const FOREIGN_COPIES: u64 = 2;
 const SCRIPT_COPIES: u64 = 7;
 /// A script can write only a third of the memory that is left for data.
 const SCRIPT_DATA_COPIES: u64 = 3;
-/// A decoded operation at the connection. Later, its reply and its place in a write set.
+/// The memory of a decoded operation.
 const OPERATION_BYTES: u64 = 112;
 /// Fewer arguments are not worth the lookup of their command.
 const MANY_ARGUMENTS: usize = 1024;
@@ -103,7 +103,8 @@ impl Size {
     /// The bytes that such a request may have in so much `room`, if it has more.
     pub fn cut_to(self, copies: u64, room: u64) -> Option<u64> {
         let copies = if copies == SCRIPT_COPIES { copies + SCRIPT_DATA_COPIES } else { copies };
-        let needs = copies * self.bytes + self.operation_bytes;
+        // A reply and a place in a write set take half as much again as a decoded operation.
+        let needs = copies * self.bytes + self.operation_bytes * 3 / 2;
         (needs > room).then(|| (u128::from(self.bytes) * u128::from(room) / u128::from(needs)) as u64)
     }
 }
