@@ -126,7 +126,8 @@ struct Connection {
 }
 
 pub(crate) async fn run(mut transport: Transport, link: Link) {
-    let mut connection = Connection::new(link);
+    // Otherwise the task would have room for it in each future that it moves through.
+    let mut connection = Box::new(Connection::new(link));
     let (mut rd, wr) = transport.split();
     let result = loop {
         match connection.serve(&mut rd, &wr).await {
@@ -135,7 +136,7 @@ pub(crate) async fn run(mut transport: Transport, link: Link) {
         }
     };
     let result = match result {
-        Ok(_) => connection.finish(&wr).await,
+        Ok(_) => Box::pin(connection.finish(&wr)).await,
         Err(error) => Err(error),
     };
     drop((rd, wr));
@@ -219,7 +220,7 @@ impl Connection {
         match sends {
             Some(Sends::Backup(flavour)) => sync::send(&link.front.backups, flavour, to, is_allowed).await,
             Some(Sends::Changes(prefix, position)) => {
-                Box::pin(changes::send(link, (prefix, position), to, (user, is_allowed))).await
+                changes::send(link, (prefix, position), to, (user, is_allowed)).await
             }
             // Other clients would take it for a reply.
             None if is_idle && !self.has_hidden_result && link.info.is_rust_client() => {
@@ -230,7 +231,7 @@ impl Connection {
     }
 
     /// Plans a large command, or begins a reply with very many parts.
-    fn do_heavy_work(mut self) -> Connection {
+    fn do_heavy_work(mut self: Box<Self>) -> Box<Connection> {
         self.may_block = true;
         let view = self.link.client.view();
         self.follow_users(&view);
