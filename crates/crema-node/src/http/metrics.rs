@@ -293,7 +293,7 @@ pub(crate) fn log_samples(stats: &LogStats, into: &mut Vec<Sample>) {
 }
 
 pub(crate) fn front_samples(front: &FrontConfig, into: &mut Vec<Sample>) {
-    let (stats, memory) = (&front.stats, &front.ledger);
+    let (stats, memory) = (&front.stats, &front.client_memory);
     let mut count = |name, help, value: &AtomicU64| into.push(counter(name, help, value.load(Relaxed)));
     count("connections_accepted", "Redis connections accepted, including refused ones", &stats.accepted);
     count("connections_refused", "Redis connections refused because there were too many", &stats.rejected);

@@ -47,11 +47,11 @@ struct Measure {
 impl Measure {
     fn now(client: &Client, front: &FrontConfig) -> Option<Measure> {
         let data = client.view().data_bytes();
-        let others = front.ledger.used() + front.lua_bytes.load(Relaxed) as u64 + PROGRAM_BYTES;
+        let others = front.client_memory.used() + front.lua_bytes.load(Relaxed) as u64 + PROGRAM_BYTES;
         let measure = Measure::of(data, others, front.node_memory())?;
         // A large request needs the memory of the keys that were evicted for it.
-        let scale = if front.ledger.demand() > measure.scale / 6 { measure.scale / 3 } else { measure.scale };
-        Some(Measure { scale, is_tight: front.ledger.lacks(BURST_BYTES / 2), ..measure })
+        let scale = if front.client_memory.demand() > measure.scale / 6 { measure.scale / 3 } else { measure.scale };
+        Some(Measure { scale, is_tight: front.client_memory.lacks(BURST_BYTES / 2), ..measure })
     }
 
     /// `limit` is 0 without one.
@@ -106,7 +106,7 @@ pub(super) async fn compact_when_wasteful(client: Client, front: Arc<FrontConfig
     let mut left = Left::new();
     let mut returned = Instant::now();
     loop {
-        next_check(&front.ledger).await;
+        next_check(&front.client_memory).await;
         if returned.elapsed() >= RETURN_PERIOD || Measure::now(&client, &front)?.is_wasteful() {
             returned = Instant::now();
             return_free_pages();
@@ -114,7 +114,7 @@ pub(super) async fn compact_when_wasteful(client: Client, front: Arc<FrontConfig
         let (before, began) = (Measure::now(&client, &front)?, Instant::now());
         if left.is_due(before, began) {
             compact(&client, &front).await;
-            next_check(&front.ledger).await;
+            next_check(&front.client_memory).await;
             return_free_pages();
             let (after, took) = (Measure::now(&client, &front)?, began.elapsed());
             tracing::debug!(before = before.waste, after = after.waste, ?took, "compacted the keys");
@@ -127,14 +127,14 @@ pub(super) async fn compact_when_wasteful(client: Client, front: Arc<FrontConfig
 }
 
 async fn compact(client: &Client, front: &FrontConfig) {
-    let mut turn_ends = Instant::now() + turn(&front.ledger);
+    let mut turn_ends = Instant::now() + turn(&front.client_memory);
     for mut pass in CompactionPass::all() {
         // Another thread must free a replica that is removed meanwhile.
         let replicas = Vec::from_iter(client.view().own_replicas().map(Arc::downgrade));
         let limit = front.node_memory();
         let is_urgent = limit > 0
             && resident::anonymous()
-                .is_some_and(|resident| resident + front.ledger.demand() > limit + PROGRAM_BYTES - limit / 4);
+                .is_some_and(|resident| resident + front.client_memory.demand() > limit + PROGRAM_BYTES - limit / 4);
         for replica in replicas {
             while replica.upgrade().is_some_and(|replica| pass.step(&replica.table())) {
                 match is_urgent {
@@ -142,14 +142,14 @@ async fn compact(client: &Client, front: &FrontConfig) {
                     true => tokio::task::yield_now().await,
                     false => tokio::time::sleep(PAUSE).await,
                 }
-                turn_ends = Instant::now() + turn(&front.ledger);
+                turn_ends = Instant::now() + turn(&front.client_memory);
             }
         }
         drop(pass);
         return_free_pages();
         if Instant::now() >= turn_ends {
             tokio::task::yield_now().await;
-            turn_ends = Instant::now() + turn(&front.ledger);
+            turn_ends = Instant::now() + turn(&front.client_memory);
         }
     }
 }

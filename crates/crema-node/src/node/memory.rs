@@ -25,7 +25,7 @@ pub(super) fn pool(max_memory: u64, of_clients: u64) -> u64 {
 
 /// Follows the present `max_memory`. Only a node that has its process for itself passes its `driver`.
 pub(super) async fn follow(driver: Option<DriverHandle>, front: Arc<FrontConfig>) {
-    let (mut changed, ledger) = (front.live.changed.subscribe(), &front.ledger);
+    let (mut changed, ledger) = (front.live.changed.subscribe(), &front.client_memory);
     let (driver, mut has_changed) = (driver.filter(|_| resident::anonymous().is_some()), false);
     loop {
         let max_memory = front.node_memory();
@@ -53,7 +53,7 @@ pub(super) async fn follow(driver: Option<DriverHandle>, front: Arc<FrontConfig>
 }
 
 async fn keep_promise(driver: &DriverHandle, front: &FrontConfig, plan: Plan, mut pressure: Pressure) {
-    let (ledger, mut sent) = (&front.ledger, WHOLE_SHARE);
+    let (ledger, mut sent) = (&front.client_memory, WHOLE_SHARE);
     let gauge = || resident::anonymous().unwrap_or(0);
     ledger.promise(plan, gauge);
     loop {

@@ -96,7 +96,7 @@ pub(super) fn front_config(config: &NodeConfig, tls: ClientTls, clients: Arc<Led
     front.deadline = config.request_deadline;
     front.limit_clients(config.max_clients, config.bind.serves_redis());
     (front.memory, front.live.container_memory) = (config.memory, config.container_memory);
-    front.ledger = clients;
+    front.client_memory = clients;
     front.durable = config.data_dir.is_some();
     front.min_replicas_to_write = config.min_replicas_to_write;
     let (owner, keep) = ((config.cluster.as_str(), config.node_id), config.backup_keep);

@@ -9,8 +9,8 @@ use std::sync::atomic::Ordering;
 pub(crate) async fn relieve(front: Arc<FrontConfig>) {
     loop {
         crate::clock::next_multiple_of(relief::CHECK / 2).await;
-        if relief::is_needed(&front.ledger) {
-            for client in relief::choose(&front.ledger, front.clients(), |client| &client.account) {
+        if relief::is_needed(&front.client_memory) {
+            for client in relief::choose(&front.client_memory, front.clients(), |client| &client.account) {
                 report_eviction(&front, &client);
                 client.disconnect();
             }
@@ -22,7 +22,7 @@ pub(super) fn report_eviction(front: &FrontConfig, client: &ClientInfo) {
     front.stats.clients_evicted.fetch_add(1, Ordering::Relaxed);
     if let Some(left_out) = front.eviction_log.allow() {
         let (bytes, used, limit) =
-            (client.account.bytes() + client.account.unread(), front.ledger.used(), front.ledger.limit());
+            (client.account.bytes() + client.account.unread(), front.client_memory.used(), front.client_memory.limit());
         let name = String::from_utf8_lossy(&client.name()).into_owned();
         tracing::warn!(
             addr = %client.peer, name, bytes, used, limit, left_out,

@@ -97,8 +97,13 @@ impl Planner {
     pub(crate) fn new(kind: ListenerKind, view: RoutingView) -> Planner {
         let front = FrontConfig::new(NodeId(1), "test");
         let (peer, local) = ("192.0.2.1:5000".parse().unwrap(), "192.0.2.9:6379".parse().unwrap());
-        let info =
-            Arc::new(ClientInfo::new((1, crema_shard::ConnId(1)), peer, local, MonoTime(0), front.ledger.open()));
+        let info = Arc::new(ClientInfo::new(
+            (1, crema_shard::ConnId(1)),
+            peer,
+            local,
+            MonoTime(0),
+            front.client_memory.open(),
+        ));
         let state = ClientState::new(info, &front);
         let sequencer = Sequencer::new(crema_shard::ConnId(1), front.deadline);
         Planner { kind, view, front, state, patient: true, sequencer, clock: || MonoTime(0) }

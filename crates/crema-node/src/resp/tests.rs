@@ -40,7 +40,7 @@ async fn start(kind: ListenerKind, driver: FakeDriver, change: impl FnOnce(&mut 
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let addr = listener.local_addr().unwrap();
     let mut front = FrontConfig::new(NodeId(1), "test");
-    front.ledger = driver.client.memory().clone();
+    front.client_memory = driver.client.memory().clone();
     front.deadline = PATIENCE;
     change(&mut front);
     let front = Arc::new(front);

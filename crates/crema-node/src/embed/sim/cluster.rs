@@ -451,7 +451,7 @@ impl State {
 /// What the Redis commands of a node's program need, and its tasks.
 fn front(node: Id, client: &Client, seed: u64) -> (Arc<FrontConfig>, JoinSet<()>) {
     let mut front = FrontConfig::new(node, "simulation");
-    (front.started, front.ledger) = (client.mono(), client.memory().clone());
+    (front.started, front.client_memory) = (client.mono(), client.memory().clone());
     front.watches = Arc::new(NodeWatches::new(seed));
     let (front, mut tasks) = (Arc::new(front), JoinSet::new());
     tasks.spawn(client.clock().scope(end_watches(client.clone(), front.clone())));

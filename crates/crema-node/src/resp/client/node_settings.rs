@@ -39,7 +39,7 @@ impl NodeSetting {
             }
             NodeSetting::OutputLimits(limits) => {
                 *front.live.output_limits.lock().expect("no panic while held") = limits;
-                front.ledger.set_max_unread(limits.unread_bytes());
+                front.client_memory.set_max_unread(limits.unread_bytes());
             }
             NodeSetting::SlowLogLen(len) => front.diagnostics.slow_log.set_max_len(len),
             NodeSetting::SlowerThan(micros) => {

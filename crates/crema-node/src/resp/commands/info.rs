@@ -158,11 +158,11 @@ pub(crate) fn text(subject: Subject<'_>, args: Args<'_>) -> String {
         page.line("maxmemory_policy", EvictionPolicy::redis_name(front.memory().eviction));
         let ratio = resident as f64 / dataset.max(LEAST_USED) as f64;
         page.line("mem_fragmentation_ratio", format_args!("{ratio:.2}"));
-        page.line("mem_fragmentation_bytes", resident.saturating_sub(dataset + front.ledger.used()));
+        page.line("mem_fragmentation_bytes", resident.saturating_sub(dataset + front.client_memory.used()));
         page.line("allocator_resident", resident);
         page.line("crema_compactions", get(&data.compactions));
-        page.line("mem_clients_normal", front.ledger.used());
-        page.line("crema_mem_clients_limit", front.ledger.limit());
+        page.line("mem_clients_normal", front.client_memory.used());
+        page.line("crema_mem_clients_limit", front.client_memory.limit());
     }
 
     page.section("Persistence");

@@ -56,7 +56,7 @@ fn settings(ctx: &Context<'_>) -> Vec<(&'static str, String)> {
         ("lua-time-limit", script_limit.to_string()),
         ("maxclients", front.max_clients.load(Ordering::Relaxed).to_string()),
         ("maxmemory", memory.max_memory.to_string()),
-        ("maxmemory-clients", front.ledger.limit().to_string()),
+        ("maxmemory-clients", front.client_memory.limit().to_string()),
         ("maxmemory-policy", EvictionPolicy::redis_name(memory.eviction).into()),
         ("min-replicas-to-write", min_replicas.to_string()),
         // On by default, without any cost while no client has subscribed.

@@ -114,7 +114,7 @@ fn has_conditions(multi: &Multi) -> bool {
 
 /// Whether the transaction has room for a further command.
 fn check_size(ctx: &Context<'_>, multi: &Multi, args: Args<'_>) -> Result<(), String> {
-    let limits = SizeLimits::of(ctx.view.cluster_version, &ctx.front.ledger);
+    let limits = SizeLimits::of(ctx.view.cluster_version, &ctx.front.client_memory);
     let (bytes, arguments) = multi.queue.size_with(args);
     let size = Size { bytes: bytes as u64, operation_bytes: multi.operation_bytes };
     if let Some(exceeded) = limits.exceeded_by(size, true, || args.get(0)) {

@@ -33,7 +33,7 @@ const MOVED_PATIENCE: Duration = Duration::from_millis(300);
 
 impl Connection {
     pub(super) fn plan_all(&mut self, view: &RoutingView) -> Pause {
-        self.window.set_memory_is_short(self.link.front.ledger.is_short());
+        self.window.set_memory_is_short(self.link.front.client_memory.is_short());
         if self.window.memory_is_short() {
             self.input.reset_read_size();
         }
@@ -75,7 +75,7 @@ impl Connection {
     }
 
     fn plan_each(&mut self, view: &RoutingView, now: Now) -> Pause {
-        let limits = SizeLimits::of(view.cluster_version, &self.link.front.ledger);
+        let limits = SizeLimits::of(view.cluster_version, &self.link.front.client_memory);
         let (mut examined_until, mut timed) = (self.commands, self.commands);
         loop {
             if self.commands - timed >= TIMED_COMMANDS && !self.input.is_empty() {

@@ -108,7 +108,7 @@ impl Connection {
             return true;
         }
         // The transaction gets an error that names the size that fits.
-        if cost.bytes > self.link.front.ledger.max_room() {
+        if cost.bytes > self.link.front.client_memory.max_room() {
             return true;
         }
         let is_patient = self.lacks_memory_since.is_none_or(|since| now.since(since) < QUEUE_PATIENCE);
@@ -259,7 +259,7 @@ impl Connection {
     }
 
     fn is_too_far_ahead(&self) -> bool {
-        let ledger = &self.link.front.ledger;
+        let ledger = &self.link.front.client_memory;
         let is_modest = (self.input.unplanned() as u64) < 4 * SMALL_CLIENT_BYTES && ledger.pooled() <= ledger.limit();
         self.input.is_far_ahead() && ledger.is_short() && !is_modest
     }

@@ -84,7 +84,7 @@ pub struct FrontConfig {
     pub stats: FrontStats,
     /// As configured. CONFIG SET can override it.
     pub memory: MemoryOptions,
-    pub ledger: Arc<Ledger>,
+    pub client_memory: Arc<Ledger>,
     pub(crate) eviction_log: LogLimit,
     /// Of the running scripts.
     pub(crate) lua_bytes: Arc<AtomicUsize>,
@@ -137,7 +137,7 @@ impl FrontConfig {
             run_id: format!("{:040x}", node.0),
             stats: FrontStats::default(),
             memory: MemoryOptions::default(),
-            ledger: Ledger::new(u64::MAX),
+            client_memory: Ledger::new(u64::MAX),
             eviction_log: LogLimit::default(),
             lua_bytes: Arc::default(),
             threads: 1,

@@ -102,7 +102,7 @@ async fn a_client_that_does_not_read_is_not_read_from() {
 async fn what_a_client_holds_is_counted_and_an_idle_one_holds_nothing() {
     pace_clock();
     let rig = proxy().await;
-    let memory = rig.front.ledger.clone();
+    let memory = rig.front.client_memory.clone();
     let mut stream = rig.connect().await;
     let set = bytes_of(&["SET", "a", &"v".repeat(1 << 20)]);
     let (most, rest) = set.split_at(set.len() - 100);
@@ -126,7 +126,7 @@ async fn large_replies_under_a_lease_are_copied_only_where_there_is_memory() {
     pace_clock();
     // Without memory, the connection asks the driver, which has none either.
     let rig = leased(|r| if r.write { Verdict::Execute } else { Verdict::Keep }).await;
-    let memory = rig.front.ledger.clone();
+    let memory = rig.front.client_memory.clone();
     let mut other = rig.connect().await;
     say(&mut other, &bytes_of(&["SET", "a", &"v".repeat(1 << 20)]), "+OK\r\n").await;
     say(&mut other, &lines(&["SET b small"]), "+OK\r\n").await;
@@ -157,8 +157,8 @@ async fn a_pipeline_stays_small_while_memory_is_short() {
     pace_clock();
     for command in ["GET a", "SET a 1"] {
         let rig = keeping().await;
-        rig.front.ledger.set_limit(8 * MB);
-        let other = rig.front.ledger.open();
+        rig.front.client_memory.set_limit(8 * MB);
+        let other = rig.front.client_memory.open();
         other.set_held(8 * MB);
         let mut stream = rig.connect().await;
         stream.write_all(&lines(&[command]).repeat(150)).await.unwrap();
@@ -194,7 +194,7 @@ fn a_reply_counts_once_while_a_connection_takes_it() {
 async fn large_requests_take_turns_where_there_is_no_memory_for_all() {
     pace_clock();
     let rig = proxy().await;
-    rig.front.ledger.set_limit(4 * MB);
+    rig.front.client_memory.set_limit(4 * MB);
     let set = bytes_of(&["SET", "a", &"v".repeat(2 << 20)]);
     assert_eq!(futures_util::future::join_all((0..12).map(|_| rig.exchange(&set))).await, [b"+OK\r\n"; 12]);
 }
@@ -203,7 +203,7 @@ async fn large_requests_take_turns_where_there_is_no_memory_for_all() {
 async fn no_turn_stays_with_an_idle_or_a_paused_client() {
     pace_clock();
     let rig = leased(|_| Verdict::Execute).await;
-    let (ledger, mut stream) = (rig.front.ledger.clone(), rig.connect().await);
+    let (ledger, mut stream) = (rig.front.client_memory.clone(), rig.connect().await);
     ledger.set_limit(MB);
     let other = ledger.open();
     other.set_held(MB);
@@ -221,7 +221,7 @@ async fn no_turn_stays_with_an_idle_or_a_paused_client() {
 async fn clients_that_never_finish_their_requests_make_room_for_others() {
     pace_clock();
     let rig = proxy().await;
-    rig.front.ledger.set_limit(4 * MB);
+    rig.front.client_memory.set_limit(4 * MB);
     let relief = tokio::spawn(relieve(rig.front.clone()));
     let set = bytes_of(&["SET", "a", &"v".repeat(2 << 20)]);
     let (most, rest) = set.split_at(set.len() - 100);
@@ -233,7 +233,7 @@ async fn clients_that_never_finish_their_requests_make_room_for_others() {
     let evicted = || rig.front.stats.clients_evicted.load(Ordering::Relaxed);
     let mut other = rig.connect().await;
     in_time(async {
-        while evicted() == 0 || rig.front.ledger.is_short() {
+        while evicted() == 0 || rig.front.client_memory.is_short() {
             say(&mut other, &lines(&["SET b 1"]), "+OK\r\n").await;
         }
     })

@@ -139,7 +139,7 @@ async fn a_subscriber_that_does_not_read_is_disconnected() {
         }
     }
     until(|| rig.front.stats.slow_subscribers.load(Ordering::Relaxed) == 1).await;
-    until(|| rig.front.ledger.used() < MB).await;
+    until(|| rig.front.client_memory.used() < MB).await;
     assert!(receivers <= 1);
     // Everything that was in the socket, and then the end.
     let mut rest = Vec::new();

@@ -26,7 +26,7 @@ pub(super) fn memory(front: &FrontConfig) -> String {
         &front.stats.clients_evicted,
     ]
     .map(|number| number.load(Relaxed));
-    let (limit, clients) = (front.memory().max_memory, front.ledger.used());
+    let (limit, clients) = (front.memory().max_memory, front.client_memory.used());
     let room = crema_shard::cluster::budget::data_limit(limit);
     let mut findings = Vec::new();
     if limit == 0 {
@@ -55,11 +55,11 @@ pub(super) fn memory(front: &FrontConfig) -> String {
             human(peak)
         ));
     }
-    if front.ledger.is_short() || disconnected > 0 {
+    if front.client_memory.is_short() || disconnected > 0 {
         findings.push(format!(
             "Clients have come close to their limit of {}, and the node has disconnected {disconnected} of them. \
              Find large ones by tot-mem in CLIENT LIST, or raise max_memory.",
-            human(front.ledger.limit())
+            human(front.client_memory.limit())
         ));
     }
     let limit = if limit == 0 { "not set".to_owned() } else { human(limit) };

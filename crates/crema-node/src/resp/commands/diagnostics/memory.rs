@@ -12,7 +12,7 @@ pub(super) fn stats(ctx: &Context<'_>, proto: Proto, out: &mut BytesMut) {
     let data = &ctx.front.stats.data;
     let [dataset, peak, resident] = [&data.bytes, &data.most_bytes, &data.resident].map(|bytes| bytes.load(Relaxed));
     let keys: u64 = count_keys(ctx.view, |_| true).iter().map(|(keys, _)| keys).sum();
-    let clients = ctx.front.ledger.used();
+    let clients = ctx.front.client_memory.used();
     let (total, peak) = (dataset + clients, peak.max(dataset) + clients);
     let numbers = [
         ("peak.allocated", peak),
