@@ -212,7 +212,7 @@ pub async fn run(args: &StartArgs) -> Result<(), CliError> {
     settings.node.record = args.record.clone().map(|path| RecordOptions { path, limit: args.record_limit.0 });
     let container = crate::memory::machine::container_bytes().filter(|_| config.max_memory.is_none());
     settings.node.container_memory = container.map(|bytes| Plan::within(bytes).max_memory.max(LEAST_NODE_MEMORY));
-    if settings.node.memory.max_memory > 0 || container.is_some() {
+    if settings.node.memory.max_memory > 0 {
         super::allocator::tune_for_limit();
     }
     descriptors::claim_process(1);
