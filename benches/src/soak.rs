@@ -508,7 +508,7 @@ fn size(random: &mut Random, least: u32, most: u32) -> usize {
     (f64::from(least) * (f64::from(most) / f64::from(least)).powf(share)) as usize
 }
 
-/// The most resident bytes that a process has had.
+/// The most anonymous bytes that a process has had.
 pub(crate) fn peak(pid: u32) -> Result<u64> {
     Ok(status(pid)?.peak)
 }
