@@ -6,7 +6,7 @@ use crate::http::bodies::MemberBody;
 use crate::net::address::port_of;
 use crate::net::descriptors::OpenFileBudget;
 use crate::units::{bytes, counted};
-use crema_shard::memory::plan::BASE_BYTES;
+use crema_shard::memory::plan::{BASE_BYTES, Plan};
 use rustix::process::{Resource, getrlimit};
 use std::io::{self, ErrorKind, Write};
 use std::net::{SocketAddr, TcpListener};
@@ -105,7 +105,7 @@ pub(super) fn open_files(limit: u64, max_clients: u64) -> Check {
 
 pub(super) fn memory(max_memory: Option<u64>, machine: Option<u64>) -> Check {
     let Some(machine) = machine else { return Check::skipped("memory", "This system does not report its memory.") };
-    let action = format!("Set max_memory to {}mb or less.", (machine.saturating_sub(BASE_BYTES) / 10 * 9) >> 20);
+    let action = format!("Set max_memory to {}mb or less.", Plan::within(machine).max_memory >> 20);
     let has = format!("this machine or container has {}", bytes(machine));
     let risk = "The system kills a node that needs more";
     match max_memory {
