@@ -83,7 +83,7 @@ fn only_a_new_cluster_takes_its_limit_from_its_container() {
     for (first, flags, limit, line) in [
         (&*in_container, &[][..], 57 * MB, "max_memory is 57mb, to fit"),
         (&*in_container, &["--max-memory=0"], 0, "is open"),
-        (&*outside, &[], 0, "Set it to 57mb"),
+        (outside, &[], 0, "Set it to 57mb"),
     ] {
         let mut cluster = Cluster::ready_with(first, Keeps::Disk, 1, 1, flags).unwrap();
         cluster.kill_all().unwrap();
