@@ -92,7 +92,7 @@ use messages::*;
 use operations::operations;
 
 const SHARD: ShardId = ShardId(3);
-const AUTHOR: crema_core::extras::author::Author = crema_core::extras::author::Author {
+const AUTHOR: crema_core::extras::author::Author = crema_core::extras::author::Author::Write {
     coordinator: Some(crema_core::ShardId(3)),
     session: crema_core::SessionId(300),
     seq: crema_core::Seq(301),

@@ -170,6 +170,12 @@ pub(super) fn operations() -> Vec<(String, Op<'static>)> {
         "SetAuthor".to_owned(),
         crema_core::operation::change_feed::SetAuthor { slot: Slot(300), author: super::AUTHOR }.into(),
     );
+    let author =
+        crema_core::extras::author::Author::Waiter(crema_core::extras::waiters::WaiterId { process: 300, number: 301 });
+    add(
+        "SetAuthor of a waiter".to_owned(),
+        crema_core::operation::change_feed::SetAuthor { slot: Slot(300), author }.into(),
+    );
     add("CountFunctions".to_owned(), script::CountFunctions { slot: Slot(300), resp3: true }.into());
     add("Message".to_owned(), crema_core::operation::message::Message { slot: Slot(300), request: b"news" }.into());
     let visible = List::Bytes(b"\x01\0\0\0*");

@@ -327,6 +327,7 @@ impl<'j> Runner<'j> {
             Some(op) if op == CrossShard::nothing() => Reply::Int(0),
             // It only moves elements, and workers must be able to empty a full shard.
             Some(Op::Block(block)) => {
+                write_set.author.set(self.names_authors.then_some(Author::Waiter(block.id)));
                 let (reply, held_bytes) = try_across(block, &**write_set, |op| write_set.execute(op));
                 write_set.check().map_err(Unfinished::Failed)?;
                 self.bytes += held_bytes;

@@ -132,7 +132,13 @@ impl Messages {
     }
 
     /// Follows the changes of all shards, if clients of this node need that. Returns the requests for the gateway.
-    pub(super) fn feed(&mut self, cx: &mut Context, gateway: &Gateway, slots: &SlotMap, now: Now) -> Vec<ShardRequest> {
+    pub(super) fn feed(
+        &mut self,
+        cx: &mut Context,
+        client_of: pubsub::ClientOf<'_>,
+        slots: &SlotMap,
+        now: Now,
+    ) -> Vec<ShardRequest> {
         let Some(state) = &cx.state else { return Vec::new() };
         self.pubsub.follow_settings(&state.shared);
         let is_led = |shard| cx.router.claim(shard).leader == Some(cx.config.node);
@@ -141,7 +147,7 @@ impl Messages {
             map: slots,
             lineage: &cx.lineage,
             is_led: &is_led,
-            client_of: &|shard, author| gateway.client_of(shard, author),
+            client_of,
         };
         self.pubsub.feed(&shards, now.mono, &mut cx.out)
     }

@@ -27,6 +27,7 @@ use crate::links::link::Room;
 use crate::memory::Account;
 use crate::message::{Answer, NodeRequest, Request, RequestBody};
 use crate::slot_map::SlotMap;
+use crema_core::extras::author::Author;
 use crema_core::limits::{PLAIN_OPS, PLAIN_VALUE_BYTES};
 use crema_core::log::large::is_plain;
 use crema_core::operation::blocking::Block;
@@ -320,7 +321,13 @@ impl Clients {
     /// Adds the requests that may leave now to those of the context.
     pub(crate) fn collect_requests(&mut self, cx: &mut Context, now: Now) {
         self.relaxed_reads(cx, now);
-        for request in self.messages.feed(cx, &self.gateway, self.dispatcher.map(), now) {
+        let client_of = |shard, author| match author {
+            Author::Write { coordinator, session, seq } => {
+                self.gateway.client_of(coordinator.unwrap_or(shard), session, seq)
+            }
+            Author::Waiter(id) => self.waits.client_of(id).or_else(|| self.cross_shard_waits.client_of(id)),
+        };
+        for request in self.messages.feed(cx, &client_of, self.dispatcher.map(), now) {
             self.gateway.submit(request, &mut cx.out.host.results);
         }
         for (node, requests, answers) in cx.links.rooms() {

@@ -47,6 +47,7 @@ use caches::Target;
 use cluster_clients::ClusterClients;
 use key_events::KeyEvents;
 pub(crate) use key_events::Shards;
+pub(crate) use own_writes::ClientOf;
 pub use questions::Peer;
 use questions::{Asker, Questions};
 use subscriptions::Subscriptions;

@@ -8,10 +8,10 @@ use crema_core::ShardId;
 use crema_core::extras::author::Author;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// It remembers at least so many cross-shard writes, and at most twice as many.
+/// It remembers at least so many cross-shard writes and blocking commands, and at most twice as many.
 const REMEMBERED: usize = 4096;
 
-/// Finds the client of an open write in the sessions at this shard.
+/// Finds the client of an open command that has changed a key of this shard.
 pub(crate) type ClientOf<'a> = &'a dyn Fn(ShardId, Author) -> Option<ConnId>;
 
 #[derive(Debug, Default)]
@@ -39,9 +39,9 @@ impl OwnWrites {
     pub(super) fn hidden_from(&mut self, shard: ShardId, author: Author, client_of: ClientOf<'_>) -> Option<ConnId> {
         self.clients.first()?;
         let known = || self.prepared.iter().find_map(|writes| writes.get(&author).copied());
-        let conn = client_of(author.coordinator.unwrap_or(shard), author).or_else(known);
+        let conn = client_of(shard, author).or_else(known);
         let conn = conn.filter(|conn| self.clients.contains(conn))?;
-        if author.coordinator.is_some() {
+        if !matches!(author, Author::Write { coordinator: None, .. }) {
             if self.prepared[0].len() >= REMEMBERED {
                 self.prepared[1] = std::mem::take(&mut self.prepared[0]);
             }

@@ -150,6 +150,22 @@ fn with_noloop_a_client_learns_of_all_writes_but_its_own() {
 }
 
 #[test]
+fn with_noloop_a_client_learns_nothing_of_its_command_that_has_blocked() {
+    let mut s = four_shards(3, 3);
+    let [own, other] = [1, 2].map(|node| without_own_writes(&mut s, NodeId(node)));
+    for target in ["{a}done", "b"] {
+        let line = format!("blmove a {target} left left 0");
+        crate::sim::collections::request::send(&mut s.world, NodeId(1), own, &line).unwrap();
+        s.run(500);
+        s.world.deliveries.clear();
+        assert_eq!(s.reply_to(NodeId(3), "rpush a job"), ":1");
+        s.run(1_000);
+        assert_eq!(invalidated(&mut s, own), ["a".to_owned()].into(), "{target}");
+        assert_eq!(invalidated(&mut s, other), ["a", target].map(String::from).into());
+    }
+}
+
+#[test]
 fn with_noloop_a_client_learns_of_the_pop_and_the_expiry_that_follow_its_write() {
     let (mut s, node) = (four_shards(3, 3), NodeId(1));
     let conn = without_own_writes(&mut s, node);

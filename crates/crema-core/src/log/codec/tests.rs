@@ -115,7 +115,7 @@ fn all_ops() -> Vec<Op<'static>> {
         Op::Refuse(script::Refuse { slot: Slot(300), error: crate::OpError::ScriptKilled }),
         Op::SetAuthor(crate::operation::change_feed::SetAuthor {
             slot: Slot(300),
-            author: crate::extras::author::Author {
+            author: crate::extras::author::Author::Write {
                 coordinator: Some(crate::ShardId(3)),
                 session: crate::SessionId(300),
                 seq: crate::Seq(301),

@@ -116,6 +116,10 @@ impl Cleanup {
 }
 
 impl CrossShardWaits {
+    pub(crate) fn client_of(&self, id: WaiterId) -> Option<ConnId> {
+        self.waits.get(&id.number).filter(|wait| wait.id == id)?.caller.0.client()
+    }
+
     /// The number of commands that a shard may still know.
     pub(crate) fn count(&self) -> usize {
         self.waits.len() + self.cleanups

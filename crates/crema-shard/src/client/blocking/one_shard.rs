@@ -141,6 +141,10 @@ impl Waits {
         self.waits.len()
     }
 
+    pub(crate) fn client_of(&self, id: WaiterId) -> Option<ConnId> {
+        self.waits.get(&id.number).filter(|_| id.process == self.process)?.caller.0.client()
+    }
+
     /// Takes a caller's request with a [`Block`] operation.
     pub(crate) fn begin(
         &mut self,

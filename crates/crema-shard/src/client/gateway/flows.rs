@@ -9,8 +9,7 @@ use crate::links::link::Room;
 use crate::message::{Answer, CANCELLED_AT_ONCE, Request, RequestBody};
 use crate::router::Target;
 use bytes::Bytes;
-use crema_core::extras::author::Author;
-use crema_core::{MonoTime, NodeId, ShardId, WallTime};
+use crema_core::{MonoTime, NodeId, Seq, SessionId, ShardId, WallTime};
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU64;
 use std::time::Duration;
@@ -120,8 +119,8 @@ impl Flows {
         Some(event)
     }
 
-    pub(super) fn requester_of(&self, to: Destination, author: Author) -> Option<Requester> {
-        self.all.get(to)?.requester_of(author.session, author.seq)
+    pub(super) fn requester_of(&self, to: Destination, session: SessionId, seq: Seq) -> Option<Requester> {
+        self.all.get(to)?.requester_of(session, seq)
     }
 
     pub(super) fn waiting_write(&self, to: Destination, id: u64) -> Option<(Requester, &Bytes)> {

@@ -41,8 +41,7 @@ use crate::memory::Account;
 use crate::message::{Answer, Request};
 use crate::router::Target;
 use bytes::Bytes;
-use crema_core::extras::author::Author;
-use crema_core::{Incarnation, MonoTime, NodeId, ShardId, Term, WallTime};
+use crema_core::{Incarnation, MonoTime, NodeId, Seq, SessionId, ShardId, Term, WallTime};
 use flow::Event;
 use flows::Flows;
 pub(crate) use huge_uploads::{KnownUploads, is_huge};
@@ -140,8 +139,8 @@ impl Gateway {
     // ---- connections -------------------------------------------------------------------------------------------
 
     /// The client of a command that waits for its answer in a session at this shard.
-    pub(crate) fn client_of(&self, shard: ShardId, author: Author) -> Option<ConnId> {
-        Flows::to(shard).find_map(|to| self.flows.requester_of(to, author))?.client()
+    pub(crate) fn client_of(&self, shard: ShardId, session: SessionId, seq: Seq) -> Option<ConnId> {
+        Flows::to(shard).find_map(|to| self.flows.requester_of(to, session, seq))?.client()
     }
 
     /// Sets the account for the connection's large replies.

@@ -1,6 +1,7 @@
 //! Executes the commands of waiters, and gives their elements back.
 
 use super::*;
+use crate::extras::author::Author;
 use crate::extras::notices::Notice;
 use crate::extras::waiters::{EndedLeases, Place, Queue, Stage, Waiters, place_bytes};
 use crate::limits::{MAX_ENCODED_BYTES, MemoryLimits, PLAIN_REPLY_BYTES, request_limits};
@@ -143,12 +144,13 @@ fn execute(
 pub(crate) fn serve(state: &mut State<'_>, work: &mut Work, is_short: bool) -> bool {
     // The shard has accepted these commands when they began to wait.
     state.limits = MemoryLimits::default();
-    // They belong to other clients.
-    state.extras.notify(Notice::Author(None));
     let mut is_first = true;
     while state.extras.waiters.can_serve() && work.add(TRY_WORK).is_ok() {
         let Some((id, place)) = state.extras.waiters.next_to_try() else { continue };
-        match try_waiter(id, &place, state, work, is_short) {
+        state.extras.notify(Notice::Author(Some(Author::Waiter(id))));
+        let tried = try_waiter(id, &place, state, work, is_short);
+        state.extras.notify(Notice::Author(None));
+        match tried {
             Ok(Some(served)) => {
                 state.extras.waiters.put(id, served);
                 is_first = false;
