@@ -24,7 +24,7 @@ pub(super) struct Channels {
     inbox: Inbox,
     silence: Silence,
     succession: Succession,
-    /// They wait until the sender has room.
+    /// They wait until the sender has room, and this process [leaves a trace](leaves_a_trace).
     waiting: VecDeque<(Publisher, Bytes)>,
 }
 
@@ -113,13 +113,15 @@ impl Channels {
         for (message, request) in std::mem::take(&mut cx.out.host.messages) {
             self.publish(Publisher::Leader(message), request);
         }
-        while !self.sender.is_full()
+        let may_offer = !self.waiting.is_empty() && leaves_a_trace(cx);
+        while may_offer
+            && !self.sender.is_full()
             && let Some((publisher, request)) = self.waiting.pop_front()
         {
             self.offer(cx, pubsub, publisher, &request, now);
         }
         self.sender.poll(cx.config.node, rooms, now, &mut cx.requests);
-        cx.out.has_more |= !self.waiting.is_empty() && !self.sender.is_full();
+        cx.out.has_more |= may_offer && !self.waiting.is_empty() && !self.sender.is_full();
         for (publisher, subscribers) in self.sender.take_finished(|node| needs_report(cx, node, now), now.mono) {
             match publisher {
                 Publisher::Client(conn, token, _) => {
@@ -217,6 +219,14 @@ impl Channels {
             self.inbox.node_lost(node);
         }
     }
+}
+
+/// Whether each node can learn of this process, also after its end: from the table, or because they have spoken.
+fn leaves_a_trace(cx: &Context) -> bool {
+    let Some(state) = &cx.state else { return false };
+    let has_spoken = |node: &NodeId| *node == cx.config.node || !cx.links.heard(*node).is_empty();
+    state.nodes.get(&cx.config.node).is_some_and(|record| record.incarnation == cx.config.incarnation)
+        || state.nodes.keys().all(has_spoken)
 }
 
 fn reports_lags(cx: &Context) -> bool {

@@ -14,6 +14,8 @@ struct Known {
     last: Option<Process>,
     /// Since then, the node was out of reach while this one had subscribers.
     was_missed: bool,
+    /// Of its last record: whether it is approved, and whether it is declined.
+    standing: Option<(bool, bool)>,
 }
 
 impl Succession {
@@ -26,9 +28,16 @@ impl Succession {
     ) -> bool {
         let known = self.0.entry(node).or_default();
         known.was_missed = has_subscribers && (known.was_missed || reached.is_none());
+        let before = known.standing.replace((record.approved, record.declined));
+        let is_removed =
+            before.is_some_and(|(approved, declined)| approved && !record.approved || !declined && record.declined);
+        // No later process may come to show the gap.
+        if is_removed && known.was_missed {
+            return true;
+        }
         // Only the table knows the predecessor of an incarnation.
         let Some(process) = reached.filter(|process| process.incarnation == record.incarnation) else { return false };
-        let Known { last, was_missed } = std::mem::replace(known, Known { last: Some(process), was_missed: false });
+        let (last, was_missed) = (known.last.replace(process), std::mem::take(&mut known.was_missed));
         let follows_directly = match last {
             Some(last) if last.incarnation == process.incarnation => process.boot <= last.boot + 1,
             // A lost disk has also lost the count of its starts.

@@ -194,10 +194,10 @@ fn a_sender_that_ends_just_after_it_has_gone_on_alone_causes_a_gap() {
 }
 
 #[test]
-fn a_process_that_never_reaches_the_subscriber_causes_a_gap_when_its_node_returns() {
+fn a_process_that_never_reaches_the_subscriber_causes_a_gap_when_its_node_returns_or_is_removed() {
     let [sender, receiver] = [NodeId(1), NodeId(2)];
-    for has_hidden_process in [false, true] {
-        let mut s = Scenario::with_options(Options { durable: 1_000, ..Options::default() }, |_| {});
+    for (has_hidden_process, returns) in [(false, true), (true, true), (true, false)] {
+        let mut s = Scenario::with_options(Options { nodes: 4, durable: 1_000, ..Options::default() }, |_| {});
         let news = subscribe(&mut s, receiver, "news");
         s.run(2_000);
         let process = s.world.identity(sender);
@@ -214,7 +214,10 @@ fn a_process_that_never_reaches_the_subscriber_causes_a_gap_when_its_node_return
             s.world.kill(sender);
             s.world.heal_cuts();
         }
-        s.world.start(sender);
+        match returns {
+            true => s.world.start(sender),
+            false => _ = s.world.change_voters(receiver, &[sender], false),
+        }
         s.run(5_000);
         assert_eq!(received(&mut s, news), Vec::from_iter(has_hidden_process.then_some(MISSED)));
     }
