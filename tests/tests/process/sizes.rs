@@ -54,12 +54,27 @@ fn an_empty_node_returns_one_value_a_hundred_times() {
 
 #[test]
 fn a_full_node_returns_a_large_part_of_its_data_at_once() {
-    for (shards, mb, count, bytes) in [(1, 64, 210, 100_000), (3, 64, 2_100, 10_000)] {
+    for (shards, mb, count, bytes) in [(1, 64, 210, 100_000), (3, 64, 2_100, 10_000), (1, 128, 30_000, 1_000)] {
         within_promise((3, shards), mb, REFUSES, |cluster, client| {
             fill(client, bytes);
             (1..=3).for_each(|node| expect_values(&mut connect(cluster, node), 0..count, bytes));
         });
     }
+}
+
+#[test]
+fn a_full_node_returns_many_values_while_they_are_written() {
+    within_promise((3, 3), 128, REFUSES, |cluster, client| {
+        fill(client, 1_000);
+        std::thread::scope(|scope| {
+            let mut readers = [1, 2, 3].map(|node| connect(cluster, node));
+            let reads =
+                scope.spawn(move || readers.iter_mut().for_each(|reader| expect_values(reader, 0..30_000, 1_000)));
+            while !reads.is_finished() {
+                for_each(client, 0..10, &[&set("", 1_000)]).unwrap();
+            }
+        });
+    });
 }
 
 #[test]

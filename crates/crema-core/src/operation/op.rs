@@ -96,6 +96,7 @@ operations! {
     81 since 16 read Touch(inspect::Touch<'a>) on key, checks nothing, returns no_value;
     82 since 17 write SetAuthor(change_feed::SetAuthor) on slot, checks nothing, returns no_value;
     83 since 17 list CountFunctions(script::CountFunctions) on slot, checks nothing, returns no_value;
+    84 since 17 list GetChanged(string::GetChanged<'a>) on key, checks nothing, returns value;
 }
 
 /// Wire codes from the list above.

@@ -1,16 +1,19 @@
 //! Commands on strings, such as GET, SET, INCR and APPEND.
 
 use super::expiry::{Expiry, SetExpire};
-use super::state::{Budget, State};
+use super::state::{Budget, State, Unread, View};
 use super::*;
 use crate::collection::Text;
 use crate::value::{Edit, Value};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::io::Write as _;
+use xxhash_rust::xxh3::{Xxh3Default, xxh3_128};
 
 /// Longest text of a float, as in Redis.
 const MAX_FLOAT_TEXT: usize = 5 * 1024;
+/// For the work of a digest.
+pub(super) const HASHED_BYTES_PER_UNIT: usize = 64;
 
 #[inline]
 pub(super) fn text_of(entry: Option<Entry<'_>>) -> Result<Option<Text<'_>>, OpError> {
@@ -37,6 +40,33 @@ pub struct Get<'a> {
 impl Get<'_> {
     pub(super) fn read<'e>(&self, entry: Option<Entry<'e>>) -> Result<ReplyRef<'e>, OpError> {
         Ok(text_of(entry)?.map_or(ReplyRef::Nil, ReplyRef::Bulk))
+    }
+}
+
+/// As [`Get`], but replies with `Ok` if the reader has the value already.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GetChanged<'a> {
+    /// The key.
+    #[serde(borrow)]
+    pub key: KeyRef<'a>,
+    /// The XXH3 of the reader's value.
+    pub digest: u128,
+}
+
+impl<'a> GetChanged<'a> {
+    /// For a reader that has this value.
+    pub fn since(key: KeyRef<'a>, value: &[u8]) -> Self {
+        GetChanged { key, digest: xxh3_128(value) }
+    }
+
+    pub(super) fn list(&self, view: View<'_>, budget: &mut Budget) -> Result<Reply, Unread> {
+        view.entry(self.key, |entry| {
+            let Some(text) = text_of(entry)? else { return Ok(Reply::Nil) };
+            budget.work.add_done(text.len() / HASHED_BYTES_PER_UNIT);
+            let mut hasher = Xxh3Default::new();
+            text.chunks().for_each(|chunk| hasher.update(chunk));
+            if hasher.digest128() == self.digest { Ok(Reply::Ok) } else { budget.copy(ReplyRef::Bulk(text)) }
+        })
     }
 }
 

@@ -109,8 +109,8 @@ impl Clients {
             self.messages.copies.recreated(cx, shard);
             self.gateway.recreated(shard, &mut cx.out.host.results);
         }
+        self.dispatcher.set_cluster_version(state.cluster_version);
         if state.cluster_version >= LARGE_VERSION {
-            self.dispatcher.allow_large();
             self.gateway.allow_large(cx.config.process().gateway());
         }
         if state.cluster_version >= crema_core::version::CHAIN_VERSION {

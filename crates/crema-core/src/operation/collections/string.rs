@@ -3,6 +3,7 @@
 use super::*;
 use crate::collection::Text;
 use crate::operation::expiry::ExpiryOptions;
+use crate::operation::string::HASHED_BYTES_PER_UNIT;
 use crate::value::Entry;
 use xxhash_rust::xxh3::Xxh3Default;
 
@@ -23,8 +24,6 @@ pub(crate) const DELEX_IF: &str = "delex-if";
 pub(crate) const SET_IF_DIGEST: &str = "set-if-digest";
 
 const DIGEST_DIGITS: usize = 16;
-/// Hashing or comparing so many bytes is one unit of work.
-const HASHED_BYTES_PER_UNIT: usize = 64;
 
 /// IFEQ, IFNE, IFDEQ or IFDNE with its argument.
 #[derive(Clone, Copy)]

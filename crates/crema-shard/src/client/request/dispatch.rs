@@ -13,7 +13,7 @@
 
 use super::chains::{Chains, Member};
 use super::split::{self, Piece};
-use super::validated_read::{Next, ValidatedRead};
+use super::validated_read::{Next, PIECE_OPS, ValidatedRead};
 use super::whole::{Kind, Whole};
 use crate::compat::script_messages::has_script_message;
 use crate::effect::{ClientResult, Completion, Destination, Refusal, Requester, ShardRequest};
@@ -23,6 +23,7 @@ use crate::memory::has_spare_room;
 use crate::message::NodeRequest;
 use crate::slot_map::SlotMap;
 use bytes::Bytes;
+use crema_core::limits::PLAIN_OPS;
 use crema_core::mutant::{Mutant, planted};
 use crema_core::operation::blocking::Block;
 use crema_core::operation::cross_shard::CrossShard;
@@ -44,7 +45,7 @@ pub struct Dispatcher {
     unsent: VecDeque<Routed>,
     done: Vec<Completion>,
     last_number: u64,
-    allows_large: bool,
+    cluster_version: u32,
     chains: Chains,
     /// See [`Dispatcher::take_unknown`].
     unknown: Vec<ConnId>,
@@ -144,9 +145,9 @@ impl Dispatcher {
         }
     }
 
-    /// The cluster has finalised version 13.
-    pub fn allow_large(&mut self) {
-        self.allows_large = true;
+    /// Sets the version that the cluster has finalised.
+    pub fn set_cluster_version(&mut self, version: u32) {
+        self.cluster_version = version;
     }
 
     /// The owners of the slots.
@@ -381,7 +382,7 @@ impl Dispatcher {
     fn send_parts(&mut self, mut part: Part) {
         match std::mem::replace(&mut part.request.target, Target::Keys) {
             Target::Slot(slot) => self.send_to_slot(part, slot),
-            Target::Keys => match split::by_keys(&self.map, &part.request.ops) {
+            Target::Keys => match split::by_keys(&self.map, &part.request.ops, self.most_ops(&part)) {
                 Ok(pieces) => self.send_pieces(part, pieces),
                 Err(refusal) => self.refuse(part, refusal),
             },
@@ -420,7 +421,7 @@ impl Dispatcher {
                 }
             }
             Target::ValidatedRead => {
-                let validated_read = ValidatedRead::new(part.request.ops.clone(), self.allows_large);
+                let validated_read = ValidatedRead::new(part.request.ops.clone(), self.cluster_version);
                 self.begin(&part, Whole::new(Kind::ValidatedRead(Box::new(validated_read)), 0));
                 self.close(&part);
             }
@@ -428,6 +429,14 @@ impl Dispatcher {
                 part.request.target = Target::Nodes;
                 self.send_to_nodes(part);
             }
+        }
+    }
+
+    /// Of each piece of the part.
+    fn most_ops(&self, part: &Part) -> usize {
+        match self.wholes.get(&part.id()) {
+            Some(Whole { kind: Kind::ValidatedRead(_), .. }) => PIECE_OPS,
+            _ => PLAIN_OPS,
         }
     }
 

@@ -5,6 +5,7 @@ use super::load::Load;
 use super::order::Pipeline;
 use super::plain::{Call, RunCommand};
 use super::reply::{CROSSSLOT, Item, List, Pending, Shape, refusal_text};
+use super::validated_read;
 use crate::effect::Destination;
 use crate::effect::Refusal;
 use crate::input::{ClientRequest, ConnId, ReadLevel, Target, Token};
@@ -422,7 +423,8 @@ impl<'v> Routing<'v> {
         if !allows_large && !is_plain(&placed) {
             return None;
         }
-        Some(match load.write || self.pipeline.widens || is_huge || !is_plain(&placed) {
+        let may_validate = || is_plain(&placed) || ops.len() <= validated_read::MAX_KEYS && !self.is_cluster_client;
+        Some(match load.write || self.pipeline.widens || is_huge || !may_validate() {
             true => Request {
                 target: Target::Transaction(Some(place.slot()), Box::default()),
                 ops: placed,

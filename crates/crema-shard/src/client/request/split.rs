@@ -19,8 +19,8 @@ pub(super) struct Piece {
     pub positions: Vec<u32>,
 }
 
-/// Operations of one shard keep their order. Too many become several pieces.
-pub(super) fn by_keys(map: &SlotMap, all: &Bytes) -> Result<Vec<Piece>, Refusal> {
+/// Operations of one shard keep their order. More than `most` become several pieces.
+pub(super) fn by_keys(map: &SlotMap, all: &Bytes, most: usize) -> Result<Vec<Piece>, Refusal> {
     let ops = OpsRef::trusted(CrossShard::inner(all)).map_err(|_| Refusal::TooLarge)?;
     if CrossShard::uses_cross_shard_session(all) {
         let positions = (0..ops.len() as u32).collect();
@@ -31,7 +31,7 @@ pub(super) fn by_keys(map: &SlotMap, all: &Bytes) -> Result<Vec<Piece>, Refusal>
         placed.push((map.shard_of(op.slot().unwrap_or_default()).ok_or(Refusal::NotReady)?, position, encoded));
     }
     placed.sort_unstable_by_key(|(shard, position, _)| (*shard, *position));
-    let groups = placed.chunk_by(|a, b| a.0 == b.0).flat_map(|group| group.chunks(PLAIN_OPS));
+    let groups = placed.chunk_by(|a, b| a.0 == b.0).flat_map(|group| group.chunks(most));
     let piece = |group: &[(ShardId, u32, &[u8])]| {
         let ops = match group.len() == ops.len() {
             true => all.clone(),

@@ -6,22 +6,30 @@
 //! ```
 //!
 //! The second round begins after the last answer of the first. If no version has changed, all values were current then.
+//! The transaction returns only the values that differ from those of the last try, so the log carries few of them.
 
 use bytes::Bytes;
 use crema_core::limits::PLAIN_REPLY_BYTES;
 use crema_core::mutant::{Mutant, planted};
 use crema_core::operation::cross_shard::{CrossShard, Version};
-use crema_core::{Op, OpsRef, Reply, encode_each};
+use crema_core::operation::string::{Get, GetChanged};
+use crema_core::version::{LARGE_VERSION, ONE_COPY_VERSION};
+use crema_core::{Op, OpError, OpsRef, Reply, encode_checked};
 
+/// The core thread would need too long for the rounds of more keys.
+pub(super) const MAX_KEYS: usize = 64 * 1024;
+/// A leader copies the values of one piece at a time. The number is even, so a version stays with its value.
+pub(super) const PIECE_OPS: usize = 4096;
 /// A cross-shard transaction always succeeds, but pauses the writes of its shards.
 const TRIES: u32 = 2;
+/// The core thread hashes so many bytes in about 15 ms. The transaction returns the other values again.
+const MAX_HASHED_BYTES: usize = 128 << 20;
 
 #[derive(Debug)]
 pub(super) struct ValidatedRead {
     /// Reads of one key each.
     ops: Bytes,
-    /// Whether a cross-shard transaction can have a reply that is not plain.
-    allows_large: bool,
+    cluster_version: u32,
     tries: u32,
     round: Round,
 }
@@ -30,64 +38,109 @@ pub(super) struct ValidatedRead {
 enum Round {
     None,
     First,
-    /// With the versions and then the values of the first.
-    Second(Vec<Reply>),
+    /// With the replies of the first.
+    Second {
+        versions: Vec<Reply>,
+        values: Vec<Reply>,
+    },
+    /// With the values for which the transaction can reply `Ok`.
+    Job(Vec<Option<Bytes>>),
 }
 
 pub(super) enum Next {
     /// Send so many operations to their shards.
     Read(Bytes, usize),
-    /// Send this cross-shard request. It has the result.
+    /// Send this cross-shard request.
     Job(Bytes),
     Done(Vec<Reply>),
 }
 
 impl ValidatedRead {
-    pub(super) fn new(ops: Bytes, allows_large: bool) -> ValidatedRead {
-        ValidatedRead { ops, allows_large, tries: 0, round: Round::None }
+    pub(super) fn new(ops: Bytes, cluster_version: u32) -> ValidatedRead {
+        ValidatedRead { ops, cluster_version, tries: 0, round: Round::None }
     }
 
     pub(super) fn keys(&self) -> usize {
         OpsRef::trusted(&self.ops).map_or(0, |ops| ops.len())
     }
 
+    fn reads(&self) -> impl Iterator<Item = Op<'_>> {
+        OpsRef::trusted(&self.ops).into_iter().flat_map(|ops| ops.iter())
+    }
+
     pub(super) fn has_values(&self) -> bool {
-        !matches!(self.round, Round::First) && self.tries <= TRIES
+        match &self.round {
+            Round::First => false,
+            Round::Job(known) => known.iter().any(Option::is_some),
+            Round::None | Round::Second { .. } => true,
+        }
     }
 
     /// Takes the replies of the last round.
-    pub(super) fn take(&mut self, mut replies: Vec<Reply>) -> Next {
-        let keys = self.keys();
+    pub(super) fn take(&mut self, replies: Vec<Reply>) -> Next {
         match std::mem::replace(&mut self.round, Round::None) {
-            Round::First if planted(Mutant::MgetReadsOnce) => return Next::Done(replies.split_off(keys)),
+            Round::None => self.read_values(),
             Round::First => {
-                self.round = Round::Second(replies);
-                return self.read(false);
+                let mut replies = replies.into_iter();
+                let (versions, values) = std::iter::from_fn(|| replies.next().zip(replies.next())).unzip();
+                if planted(Mutant::MgetReadsOnce) {
+                    return Next::Done(values);
+                }
+                self.round = Round::Second { versions, values };
+                Next::Read(encode_checked(self.keys(), self.reads().map(version_of)), self.keys())
             }
-            Round::Second(mut first) => {
+            Round::Second { versions, values } => {
                 let is_same = |(before, after): (&Reply, &Reply)| before == after && matches!(after, Reply::Int(_));
                 // A cross-shard transaction would refuse such a reply.
-                let is_split =
-                    || !self.allows_large && first.iter().map(Reply::size).sum::<usize>() > PLAIN_REPLY_BYTES;
-                if first.iter().zip(&replies).all(is_same) || is_split() {
-                    return Next::Done(first.split_off(keys));
+                let is_split = || {
+                    self.cluster_version < LARGE_VERSION
+                        && values.iter().map(Reply::size).sum::<usize>() > PLAIN_REPLY_BYTES
+                };
+                match versions.iter().zip(&replies).all(is_same) || is_split() {
+                    true => Next::Done(values),
+                    false if self.tries < TRIES => self.read_values(),
+                    false => self.read_in_job(values),
                 }
             }
-            Round::None => {}
+            Round::Job(known) => {
+                let current = |pair| match pair {
+                    (Reply::Ok, Some(value)) => Reply::Bulk(value),
+                    (reply, _) => reply,
+                };
+                Next::Done(replies.into_iter().zip(known).map(current).collect())
+            }
         }
-        self.tries += 1;
-        if self.tries > TRIES {
-            return Next::Job(CrossShard::of(&self.ops).request().expect("its plan has checked the size"));
-        }
-        self.round = Round::First;
-        self.read(true)
     }
 
-    /// The versions come first, so that none is newer than its value.
-    fn read(&self, with_values: bool) -> Next {
-        let reads = || OpsRef::trusted(&self.ops).into_iter().flat_map(|ops| ops.iter());
-        let versions = reads().filter_map(|op| Some(Op::from(Version { key: op.key()? })));
-        let ops = Vec::from_iter(versions.chain(reads().filter(|_| with_values)));
-        Next::Read(encode_each(&ops).expect("the keys are checked"), ops.len())
+    /// Each version comes before its value, so that it is not newer.
+    fn read_values(&mut self) -> Next {
+        (self.round, self.tries) = (Round::First, self.tries + 1);
+        let count = 2 * self.keys();
+        Next::Read(encode_checked(count, self.reads().flat_map(|read| [version_of(read), read])), count)
     }
+
+    fn read_in_job(&mut self, values: Vec<Reply>) -> Next {
+        // Otherwise the reply could have the limits of a read and of a transaction together.
+        let has_fitted = !values.contains(&Reply::Error(OpError::ReplyTooLarge));
+        let mut room = if has_fitted && self.cluster_version >= ONE_COPY_VERSION { MAX_HASHED_BYTES } else { 0 };
+        let mut known = Vec::with_capacity(values.len());
+        let reads = self.reads().zip(values).map(|pair| match pair {
+            (Op::Get(Get { key }), Reply::Bulk(value)) if value.len() < room => {
+                room -= value.len();
+                known.push(Some(value.clone()));
+                GetChanged::since(key, &value).into()
+            }
+            (read, _) => {
+                known.push(None);
+                read
+            }
+        });
+        let ops = encode_checked(self.keys(), reads);
+        self.round = Round::Job(known);
+        Next::Job(CrossShard::of(&ops).request().expect("its plan has checked the size"))
+    }
+}
+
+fn version_of(read: Op<'_>) -> Op<'_> {
+    Version { key: read.key().expect("each read has one key") }.into()
 }

@@ -100,8 +100,9 @@ impl Whole {
     /// Takes the result of the operations of a transaction or a script.
     pub(super) fn take_atomic(&mut self, ops: &[u8], result: ClientResult) {
         let Ok(ops) = OpsRef::trusted(ops) else { return self.end(result) };
+        let needs_each_reply = self.has_messages || matches!(self.kind, Kind::ValidatedRead(_));
         let result = match result {
-            ClientResult::Reply(Reply::Packed(packed)) if packed.has_scripts || self.has_messages => {
+            ClientResult::Reply(Reply::Packed(packed)) if packed.has_scripts || needs_each_reply => {
                 ClientResult::Reply(packed.unpack())
             }
             ClientResult::Reply(Reply::Packed(_)) => return self.end(result),
@@ -147,10 +148,7 @@ impl Whole {
         }
         match &mut next {
             Next::Read(_, count) => self.replies = vec![Reply::Nil; *count],
-            Next::Job(_) => {
-                (self.replies, self.kind, self.read) =
-                    (vec![Reply::Nil; validated_read.keys()], Kind::Transaction, None);
-            }
+            Next::Job(_) => (self.replies, self.read) = (vec![Reply::Nil; validated_read.keys()], None),
             Next::Done(replies) => (self.replies, self.kind) = (std::mem::take(replies), Kind::Each),
         }
         Some(next)
