@@ -195,6 +195,7 @@ pub(super) fn answers() -> impl IntoIterator<Item = (String, Answer)> {
         Answer::Long {},
         Answer::Working {},
         Answer::NeedsLog {},
+        Answer::Kept { 0: 300 },
         Answer::Larger { 0: 9_000_000 },
         Answer::Txn { 0: Box::new((JOB, TxnReport::GlobalLock)) },
     ]

@@ -78,6 +78,21 @@ fn a_full_node_returns_many_values_while_they_are_written() {
 }
 
 #[test]
+fn a_full_follower_holds_the_large_reply_of_a_transaction_once() {
+    // At most one of them leads.
+    for node in [1, 2] {
+        within_promise((3, 1), 128, REFUSES, |cluster, client| {
+            fill(client, 10_000);
+            let (mut client, keys) =
+                (connect(cluster, node), String::from_iter((0..3_100).map(|n| format!(" {n:040}"))));
+            for_each(&mut client, 0..1, &["MULTI", "DEL other", &format!("MGET{keys}")]).unwrap();
+            let values = Value::Array(vec![Value::bulk("v".repeat(10_000)); 3_100]);
+            assert!(client.call("EXEC").unwrap() == Value::Array(vec![Value::Int(0), values]));
+        });
+    }
+}
+
+#[test]
 fn one_command_deletes_all_keys_of_a_full_node() {
     for (shards, command) in [(1, "DEL"), (3, "UNLINK")] {
         within_promise((1, shards), 64, REFUSES, |_, client| {

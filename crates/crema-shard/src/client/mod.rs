@@ -13,6 +13,7 @@ mod channels;
 mod coordinators;
 pub(crate) mod copies;
 pub(crate) mod gateway;
+pub(crate) mod kept_replies;
 mod messages;
 mod partners;
 mod relaxed;
@@ -38,6 +39,7 @@ use crema_core::{LogIndex, NodeId, Now, OpError, OpsRef, Outcome, Reply, ShardId
 
 use blocking::{At, CrossShardWaits, Waits};
 use gateway::Gateway;
+use kept_replies::KeptReplies;
 pub(crate) use messages::Messages;
 use messages::NodeMessage;
 use relaxed::{Due, RelaxedReads};
@@ -57,6 +59,7 @@ pub(crate) const STEP_ID: u64 = KIND_INDEX | 1 << 61;
 pub(crate) struct Clients {
     dispatcher: Dispatcher,
     gateway: Gateway,
+    kept_replies: KeptReplies,
     waits: Waits,
     cross_shard_waits: CrossShardWaits,
     followers: RelaxedReads,
@@ -75,6 +78,7 @@ impl Clients {
         Clients {
             dispatcher: Dispatcher::default(),
             gateway: Gateway::default(),
+            kept_replies: KeptReplies::default(),
             waits: Waits::new(cx.config.process().tracker()),
             cross_shard_waits: CrossShardWaits::default(),
             followers: RelaxedReads::default(),
@@ -153,7 +157,7 @@ impl Clients {
 
     /// Passes results up to the waits and the dispatcher. Returns whether they have caused new requests.
     pub(super) fn take_results(&mut self, cx: &mut Context, now: Now) -> bool {
-        let mut any = false;
+        let mut any = self.kept_replies.pass_on(&cx.replicas, &mut self.gateway, now.mono, &mut cx.out.host.results);
         loop {
             self.waits.take_results(now.mono, &mut cx.out);
             self.with_cross_shard_waits(cx, now, CrossShardWaits::take_results);
@@ -369,6 +373,10 @@ impl Clients {
         id: u64,
         answer: Answer,
     ) -> Option<(Option<NodeId>, Term)> {
+        if let Answer::Kept(bytes) = answer {
+            self.kept_replies.expect(shard, id, bytes, now.mono);
+            return None;
+        }
         if id & KIND_INDEX != KIND_INDEX {
             return self.gateway.answer(shard, id, answer, now.mono, &mut cx.out.host.results);
         }

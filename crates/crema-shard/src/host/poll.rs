@@ -1,9 +1,9 @@
 //! The work that inputs have caused: requests go to the replicas, and answers come back, until nothing moves.
 
 use super::Host;
-use crate::client::STEP_ID;
 use crate::client::copies::count_copies;
 use crate::client::gateway::{is_same_request, is_short_read};
+use crate::client::{STEP_ID, kept_replies};
 use crate::effect::{Effects, Stage};
 use crate::links::link::{Message, Room};
 use crate::members::Member;
@@ -177,11 +177,16 @@ impl Host {
         let size = answer.size();
         let is_bulky = size > MAX_FRAME_BYTES / 4 * 3
             || request_limits().is_large(size) && self.cx.allows_large() && !is_short_read(ticket.id);
+        let short_form = is_bulky.then(|| kept_replies::short_form(&self.cx, shard, ticket, &answer)).flatten();
         if ticket.origin == self.cx.config.node {
             if ticket.process == self.cx.config.process() {
                 self.take_answer(now, ticket.origin, shard, ticket.id, answer);
             }
         } else if let Some(link) = self.cx.links.link_to_process(ticket.origin, ticket.process) {
+            if let Some(answer) = short_form {
+                link.push(Message::Answer { shard, id: ticket.id, answer });
+                return;
+            }
             let is_on_link = || link.bulky().any(|(of, id, _)| of == shard && is_same_request(id, ticket.id));
             match answer {
                 // A session answers each copy of a write.

@@ -252,6 +252,8 @@ pub enum Answer {
     Working,
     /// Only the log can execute the long read. Send it like a write.
     NeedsLog,
+    /// The reply of the write has this size. The session in the gateway's own replica keeps it, too.
+    Kept(u64),
 }
 
 /// The operation of a request that has only one.
@@ -310,6 +312,7 @@ enum WireAnswer {
     Long,
     Working,
     NeedsLog,
+    Kept(u64),
 }
 
 /// Appends an answer to a frame.
@@ -322,6 +325,7 @@ pub fn encode_answer(out: &mut Vec<u8>, shard: ShardId, id: u64, answer: &Answer
         Answer::Long => WireAnswer::Long,
         Answer::Working => WireAnswer::Working,
         Answer::NeedsLog => WireAnswer::NeedsLog,
+        Answer::Kept(bytes) => WireAnswer::Kept(*bytes),
         Answer::Larger(bytes) => WireAnswer::Larger(*bytes),
         Answer::Txn(report) => WireAnswer::Txn(report.clone()),
     };
@@ -359,6 +363,7 @@ pub fn decode_answers(frame: &Bytes) -> Result<Vec<(ShardId, u64, Answer)>, Code
             WireAnswer::Long => Answer::Long,
             WireAnswer::Working => Answer::Working,
             WireAnswer::NeedsLog => Answer::NeedsLog,
+            WireAnswer::Kept(bytes) => Answer::Kept(bytes),
             WireAnswer::Larger(bytes) => Answer::Larger(bytes),
             WireAnswer::Txn(report) => Answer::Txn(report),
         };

@@ -106,6 +106,20 @@ fn a_large_reply_has_one_version_although_its_leader_dies() {
 }
 
 #[test]
+fn the_huge_reply_of_a_write_comes_from_the_own_replica_unless_that_lags() {
+    use crema_shard::message::{KIND_BULK, KIND_LOG, KIND_RAFT};
+    for blocked in [&[KIND_BULK][..], &[KIND_LOG, KIND_RAFT]] {
+        let mut s = with_small_chunks();
+        let (leader, value) = (s.leader(), value());
+        let [gateway, _] = s.others(leader);
+        assert_eq!(s.reply_to(gateway, &format!("set b {value}")), "+OK");
+        s.run(500);
+        s.world.blocks.extend(blocked.iter().map(|kind| Block { from: None, to: Some(gateway), kind: Some(*kind) }));
+        assert!(s.reply_to(gateway, "get b; del b") == format!("*2 ${} {value} :1", value.len()), "{blocked:?}");
+    }
+}
+
+#[test]
 fn large_values_cross_shards_in_scripts_and_for_waiters() {
     let (mut s, value) = (with_small_chunks(), value());
     let bulk = format!("${} {value}", value.len());

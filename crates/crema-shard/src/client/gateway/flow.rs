@@ -46,6 +46,8 @@ pub(super) struct Flow {
     /// Writes sent in any attempt of this session. Their outcome may be unknown.
     ever_sent: usize,
     attempt: u64,
+    /// The replica of this node has lacked a reply. So the leader must send those of the writes up to this number.
+    whole_replies_until: u64,
     congestion: Congestion,
     target: Option<Target>,
     unsent_reads: VecDeque<Read>,
@@ -205,7 +207,7 @@ impl Flow {
                 allowed = allowed.saturating_sub(ops.len());
                 self.unconfirmed_bytes = 0;
                 send(
-                    ids::of_write(self.attempt, write.seq),
+                    ids::of_write(self.attempt, write.seq, write.seq <= self.whole_replies_until),
                     RequestBody::Write { tag, ops, since: write.since },
                     write.splits,
                 );
@@ -303,6 +305,12 @@ impl Flow {
             }
             // The answer of an earlier copy is lost.
             Answer::Outcome(Outcome::Unknown) => self.finish_write(position, None),
+            Answer::Kept(_) if position.is_some_and(|at| self.window[at].seq > self.whole_replies_until) => {
+                self.whole_replies_until = self.numbered;
+                self.rewind_writes();
+                Event::Repeats
+            }
+            Answer::Kept(_) => Event::Nothing,
             _ if position.is_none() || !ids::is_of_attempt(id, self.attempt) => Event::Nothing,
             Answer::Outcome(Outcome::NoSession) => Event::WritesEnded(self.lose_session()),
             // The leader may be full because it waits for this node's tracker. So the answers to reads must still count.
@@ -632,6 +640,13 @@ impl Flow {
     pub(super) fn waiting_write(&self, id: u64) -> Option<(Requester, &Bytes)> {
         let write = self.window.get(self.position(id)?).filter(|write| write.state == WriteState::Waiting)?;
         (!write.is_run()).then(|| (write.requester(), &write.ops))
+    }
+
+    /// Of a sent write without a result.
+    pub(super) fn tag_of(&self, id: u64) -> Option<SessionTag> {
+        let Session::Open(session) = self.session else { return None };
+        let write = self.window.get(self.position(id)?).filter(|write| write.state == WriteState::Waiting)?;
+        Some(SessionTag { session, seq: Seq(write.seq), low: Seq(self.low()) })
     }
 
     /// Of a sent command without a result.

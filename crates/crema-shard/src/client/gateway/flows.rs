@@ -9,7 +9,7 @@ use crate::links::link::Room;
 use crate::message::{Answer, CANCELLED_AT_ONCE, Request, RequestBody};
 use crate::router::Target;
 use bytes::Bytes;
-use crema_core::{MonoTime, NodeId, Seq, SessionId, ShardId, WallTime};
+use crema_core::{MonoTime, NodeId, Seq, SessionId, SessionTag, ShardId, WallTime};
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU64;
 use std::time::Duration;
@@ -121,6 +121,10 @@ impl Flows {
 
     pub(super) fn requester_of(&self, to: Destination, session: SessionId, seq: Seq) -> Option<Requester> {
         self.all.get(to)?.requester_of(session, seq)
+    }
+
+    pub(super) fn tag_of(&self, to: Destination, id: u64) -> Option<SessionTag> {
+        self.all.get(to)?.tag_of(id)
     }
 
     pub(super) fn waiting_write(&self, to: Destination, id: u64) -> Option<(Requester, &Bytes)> {

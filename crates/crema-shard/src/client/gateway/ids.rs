@@ -1,7 +1,7 @@
 //! The ids of a gateway's requests. An answer has only its id to say where it belongs.
 //!
 //! ```text
-//!   kind (2 bits) | cross-shard (1 bit) | write:  attempt (21 bits), sequence number (40 bits)
+//!   kind (2 bits) | cross-shard (1 bit) | write:  whole reply (1 bit), attempt (20 bits), sequence number (40 bits)
 //!                                       | read:   long (1 bit), counter
 //!                                       | open:   counter
 //! ```
@@ -16,8 +16,10 @@ const KIND_READ: u64 = 1;
 const KIND_OPEN: u64 = 2;
 const CROSS_SHARD_BIT: u64 = 1 << 61;
 const LONG_BIT: u64 = 1 << 60;
-/// Two attempts are confused only after two million rewinds while one message is in flight.
-const ATTEMPT_MASK: u64 = (1 << 21) - 1;
+/// The gateway cannot use the answer `Kept`.
+const WHOLE_REPLY_BIT: u64 = 1 << 60;
+/// Two attempts are confused only after a million rewinds while one message is in flight.
+const ATTEMPT_MASK: u64 = (1 << 20) - 1;
 /// At most a window of sequence numbers is open.
 const SEQ_BITS: u32 = 40;
 pub(super) const SEQ_MASK: u64 = (1 << SEQ_BITS) - 1;
@@ -48,13 +50,19 @@ impl Ids {
 }
 
 #[inline]
-pub(super) fn of_write(attempt: u64, seq: u64) -> u64 {
-    KIND_WRITE << KIND_SHIFT | (attempt & ATTEMPT_MASK) << SEQ_BITS | (seq & SEQ_MASK)
+pub(super) fn of_write(attempt: u64, seq: u64, needs_whole_reply: bool) -> u64 {
+    let whole = if needs_whole_reply { WHOLE_REPLY_BIT } else { 0 };
+    KIND_WRITE << KIND_SHIFT | whole | (attempt & ATTEMPT_MASK) << SEQ_BITS | (seq & SEQ_MASK)
 }
 
 #[inline]
 pub(super) fn is_of_attempt(write: u64, attempt: u64) -> bool {
     write >> SEQ_BITS & ATTEMPT_MASK == attempt & ATTEMPT_MASK
+}
+
+/// Whether it is a write whose gateway can take the reply from its own replica.
+pub(crate) fn takes_kept_reply(id: u64) -> bool {
+    id >> KIND_SHIFT == KIND_WRITE && id & WHOLE_REPLY_BIT == 0
 }
 
 /// How far the sequence number of a write is behind `first`.
@@ -81,7 +89,7 @@ pub(super) fn is_long_read(id: u64) -> bool {
 
 /// Whether an answer with one id also completes the request with the other.
 pub(crate) fn is_same_request(id: u64, other: u64) -> bool {
-    id == other || id >> KIND_SHIFT == KIND_WRITE && (id ^ other) & !(ATTEMPT_MASK << SEQ_BITS) == 0
+    id == other || id >> KIND_SHIFT == KIND_WRITE && (id ^ other) & !(WHOLE_REPLY_BIT | ATTEMPT_MASK << SEQ_BITS) == 0
 }
 
 /// The request for a destination.

@@ -31,7 +31,7 @@ mod uploads;
 mod write;
 
 pub(crate) use flow::{ENDED, empty_write};
-pub(crate) use ids::{is_same_request, is_short_read};
+pub(crate) use ids::{is_same_request, is_short_read, takes_kept_reply};
 pub(crate) use write::result_of;
 
 use crate::effect::{ClientResult, Destination, Refusal, Requester, ShardRequest, ShardResult};
@@ -41,7 +41,7 @@ use crate::memory::Account;
 use crate::message::{Answer, Request};
 use crate::router::Target;
 use bytes::Bytes;
-use crema_core::{Incarnation, MonoTime, NodeId, Seq, SessionId, ShardId, Term, WallTime};
+use crema_core::{Incarnation, MonoTime, NodeId, Seq, SessionId, SessionTag, ShardId, Term, WallTime};
 use flow::Event;
 use flows::Flows;
 pub(crate) use huge_uploads::{KnownUploads, is_huge};
@@ -118,6 +118,12 @@ impl Gateway {
         }
         lanes.break_chains(flows, done);
         hint
+    }
+
+    /// Of the write with this id, while it has no result.
+    pub(crate) fn tag_of(&self, shard: ShardId, id: u64) -> Option<SessionTag> {
+        let (to, id) = ids::destination_of(shard, id);
+        self.flows.tag_of(to, id)
     }
 
     /// Refuses reads and unsent writes. They were certainly not executed.
