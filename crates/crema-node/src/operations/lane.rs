@@ -6,13 +6,14 @@
 //!   caller <-- oneshot <-- slab of waiting callers <-- Outbox of the lane <-- driver
 //! ```
 
+use super::window::Place;
 use crate::driver::client::{Client, OpenConn, Stopped};
 use crema_core::MonoTime;
 use crema_shard::{ClientRequest, ClientResult, ConnId, Refusal, Token};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
-use tokio::sync::{Notify, OwnedSemaphorePermit, oneshot};
+use tokio::sync::{Notify, oneshot};
 
 /// Up to this number, callers submit their own request, which saves a wake-up.
 pub(crate) const MAX_DIRECT_REQUESTS: usize = 4;
@@ -39,7 +40,7 @@ pub(crate) struct Waiting {
     pub(crate) answer: oneshot::Sender<ClientResult>,
     pub(crate) deadline: MonoTime,
     /// Released when the driver has answered, even if the caller was cancelled.
-    pub(crate) permit: OwnedSemaphorePermit,
+    pub(crate) place: Place,
 }
 
 /// Removes a request if its caller is cancelled before the driver has the request.
@@ -107,7 +108,7 @@ impl Lane {
         &self,
         client: &Client,
         mut request: ClientRequest,
-        permit: OwnedSemaphorePermit,
+        place: Place,
     ) -> Option<ClientResult> {
         let (answer, answered) = oneshot::channel();
         let (request, token) = {
@@ -115,7 +116,7 @@ impl Lane {
             if state.closed {
                 return Some(ClientResult::NotApplied(Refusal::ShuttingDown));
             }
-            let token = state.waiting.insert(Waiting { answer, deadline: request.deadline, permit });
+            let token = state.waiting.insert(Waiting { answer, deadline: request.deadline, place });
             request.token = token;
             if state.waiting.len > MAX_DIRECT_REQUESTS {
                 state.queue.push(request);
@@ -170,7 +171,7 @@ impl Lane {
             reservations.clear();
             let queue = {
                 let mut state = self.lock();
-                outbox.account().set_held(1024 * state.waiting.units as u64);
+                outbox.account().set_held(state.waiting.bytes);
                 // `end` reports the queued requests as not executed.
                 if state.closed {
                     break;
@@ -191,15 +192,15 @@ pub(crate) struct Slab {
     entries: Vec<(u32, Option<Waiting>)>,
     free: Vec<u32>,
     pub(crate) len: usize,
-    units: usize,
+    bytes: u64,
 }
 
 impl Slab {
     pub(crate) fn insert(&mut self, waiting: Waiting) -> Token {
-        self.units += waiting.permit.num_permits();
+        self.bytes += waiting.place.bytes;
         let index = self.free.pop().unwrap_or_else(|| {
             self.entries.push((0, None));
-            // The budget allows far fewer.
+            // The window allows far fewer.
             u32::try_from(self.entries.len() - 1).expect("fewer than 2^32 requests in flight")
         });
         let entry = &mut self.entries[index as usize];
@@ -216,7 +217,7 @@ impl Slab {
         entry.0 = (entry.0 + 1) & (u32::MAX >> 1);
         self.free.push(index);
         self.len -= 1;
-        self.units -= waiting.permit.num_permits();
+        self.bytes -= waiting.place.bytes;
         Some(waiting)
     }
 

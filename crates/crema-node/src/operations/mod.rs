@@ -6,6 +6,7 @@ pub(crate) mod batch;
 pub(crate) mod feed;
 pub(crate) mod lane;
 pub(crate) mod values;
+pub(crate) mod window;
 
 use crate::driver::client::{Client, Stopped};
 use crate::error::{CacheError, Result, refusal};
@@ -21,20 +22,13 @@ use lane::Lane;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
-use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
+use tokio::sync::Notify;
+use window::{Place, Window};
 
 pub(crate) const VIEW_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Several lanes reduce lock contention. Concurrent requests have no order, so any lane can take one.
 pub(crate) const LANES: usize = 8;
-
-/// Limit for all requests in flight, in units of 1 KiB. A read takes [`READ_UNITS`] more for its value.
-pub(crate) const BUDGET_UNITS: usize = 64 * 1024;
-
-/// A larger request takes no more, so that others pass.
-const MAX_REQUEST_UNITS: usize = BUDGET_UNITS / 4;
-/// At most 16,384 reads are in flight.
-pub(crate) const READ_UNITS: usize = 3;
 
 /// The leader answers them after a second at the latest.
 const WAITING_DEADLINE: Duration = Duration::from_secs(3);
@@ -62,8 +56,7 @@ pub(crate) struct Shared {
     next: AtomicUsize,
     /// Requests of watchers. On other connections, writes would wait for them.
     waiting: Arc<Lane>,
-    pub(crate) budget: Arc<Semaphore>,
-    no_budget: Arc<Semaphore>,
+    pub(crate) window: Window,
     deadline: Duration,
     /// No new operations start, not even local reads.
     closed: Arc<AtomicBool>,
@@ -110,15 +103,14 @@ impl CacheClient {
             lanes.push(Lane::open(&client, &closed).await.map_err(|Stopped| CacheError::Stopped)?);
         }
         let waiting = lanes.pop().ok_or(CacheError::Stopped)?;
-        let budget = Arc::new(Semaphore::new(BUDGET_UNITS));
+        let window = Window::new(client.memory().clone());
         Ok(CacheClient {
             shared: Arc::new(Shared {
                 client,
                 lanes,
                 next: AtomicUsize::new(0),
                 waiting,
-                budget,
-                no_budget: Arc::new(Semaphore::new(Semaphore::MAX_PERMITS)),
+                window,
                 deadline,
                 closed,
                 in_flight: AtomicUsize::new(0),
@@ -251,7 +243,6 @@ impl CacheClient {
         };
         let deadline = shared.client.mono().after(shared.deadline);
         let until = tokio::time::Instant::now() + shared.deadline;
-        let units = (1 + ops.len() / 1024 + if write { 0 } else { READ_UNITS }).min(MAX_REQUEST_UNITS);
         let most = shared.client.memory().max_request_bytes();
         if ops.len() > most {
             return Err(CacheError::Invalid(format!("an operation may have {most} bytes with this node's memory")));
@@ -259,7 +250,7 @@ impl CacheClient {
         self.wait_for_shards(until).await?;
         check_version(shared.client.view().cluster_version, "this operation", needs_version)
             .map_err(|refused| CacheError::Invalid(refused.to_string()))?;
-        let permit = self.reserve(units as u32, until).await?;
+        let place = shared.window.enter(ops.len(), write, until).await?;
         let lane = &shared.lanes[shared.next.fetch_add(1, Ordering::Relaxed) % shared.lanes.len()];
         let is_blocking = matches!(target, Target::Slot(_)) && Block::of_request(&ops).is_some();
         let (conn, token) = (lane.conn, Token(0));
@@ -277,14 +268,14 @@ impl CacheClient {
             follows: None,
         };
         if is_blocking {
-            // The host limits waiting commands. They must not use up the budget of the others.
-            drop(permit);
+            // The host limits waiting commands. They must not use up the window of the others.
+            drop(place);
             return Box::pin(self.execute_blocking(request)).await.map_err(|Stopped| CacheError::Stopped);
         }
         // Later requests of a connection wait for a large write.
         let result = match Uploaded::is_needed(&request.ops, write) {
-            true => Box::pin(self.execute_alone(request, permit)).await,
-            false => lane.execute(&shared.client, request, permit).await,
+            true => Box::pin(self.execute_alone(request, place)).await,
+            false => lane.execute(&shared.client, request, place).await,
         };
         match result.ok_or(if write { CacheError::OutcomeUnknown } else { CacheError::Stopped })? {
             ClientResult::Reply(reply) => Ok(ClientResult::Reply(reply.unpacked())),
@@ -293,7 +284,7 @@ impl CacheClient {
     }
 
     /// On a lane of its own. `None` if the driver stopped before it answered.
-    async fn execute_alone(&self, request: ClientRequest, permit: OwnedSemaphorePermit) -> Option<ClientResult> {
+    async fn execute_alone(&self, request: ClientRequest, place: Place) -> Option<ClientResult> {
         struct Closing(Arc<Lane>);
         impl Drop for Closing {
             fn drop(&mut self) {
@@ -303,10 +294,7 @@ impl CacheClient {
         let Ok(lane) = Lane::open(&self.shared.client, &Arc::default()).await.map(Closing) else {
             return Some(ClientResult::NotApplied(Refusal::ShuttingDown));
         };
-        // The lane counts at most `MAX_REQUEST_UNITS` of it.
-        let rest = self.shared.client.memory().open();
-        rest.set_held(request.ops.len().saturating_sub(1024 * MAX_REQUEST_UNITS) as u64);
-        lane.0.execute(&self.shared.client, ClientRequest { conn: lane.0.conn, ..request }, permit).await
+        lane.0.execute(&self.shared.client, ClientRequest { conn: lane.0.conn, ..request }, place).await
     }
 
     /// Executes a read that waits at the leader.
@@ -315,7 +303,7 @@ impl CacheClient {
         let _in_flight = self.begin()?;
         let OwnedRequest { target, level, ops, .. } = self.request_for(&[op])?;
         // Limited by the number of watches.
-        let permit = shared.no_budget.clone().acquire_owned().await.map_err(|_| CacheError::Stopped)?;
+        let place = Place::default();
         let (conn, deadline) = (shared.waiting.conn, self.mono().after(WAITING_DEADLINE));
         let request = ClientRequest {
             conn,
@@ -330,7 +318,7 @@ impl CacheClient {
             is_ordered: false,
             follows: None,
         };
-        reply_of(shared.waiting.execute(&shared.client, request, permit).await.ok_or(CacheError::Stopped)?, false)
+        reply_of(shared.waiting.execute(&shared.client, request, place).await.ok_or(CacheError::Stopped)?, false)
     }
 
     pub(crate) fn view(&self) -> Arc<crema_shard::RoutingView> {
@@ -361,19 +349,6 @@ impl CacheClient {
             tokio::time::sleep(VIEW_POLL_INTERVAL).await;
         }
         Ok(())
-    }
-
-    async fn reserve(&self, units: u32, until: tokio::time::Instant) -> Result<OwnedSemaphorePermit> {
-        let budget = self.shared.budget.clone();
-        // The common case needs no timer.
-        if let Ok(permit) = budget.clone().try_acquire_many_owned(units) {
-            return Ok(permit);
-        }
-        match tokio::time::timeout_at(until, budget.acquire_many_owned(units)).await {
-            Ok(Ok(permit)) => Ok(permit),
-            Ok(Err(_)) => Err(CacheError::Stopped),
-            Err(_) => Err(CacheError::NotApplied { reason: "this node was too busy with other operations".to_owned() }),
-        }
     }
 }
 

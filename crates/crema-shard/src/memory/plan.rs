@@ -80,6 +80,11 @@ pub fn request_bytes(pool: u64) -> usize {
     (pool / 3).clamp(PLAIN_REQUEST_BYTES as u64, MAX_REQUEST_BYTES as u64) as usize
 }
 
+/// What an embedding program has in flight. Like any client, it leaves half of the pool. More than 64 MiB would only wait.
+pub fn window_bytes(pool: u64) -> u64 {
+    (pool / 2).clamp(LEAST_POOL_BYTES, 64 << 20)
+}
+
 /// Most bytes of a reply. An empty node has four times the pool of a full one, which must still return what it took then.
 pub(super) fn reply_bytes(pool: u64) -> u64 {
     let of_pool = pool.saturating_add(pool / 3).max(PLAIN_REQUEST_BYTES as u64);

@@ -21,7 +21,7 @@ async fn thousands_of_callers_get_their_own_answers() {
         end.unwrap();
     }
     assert!(cache.shared.lanes.iter().all(|l| l.lock().waiting.len == 0), "no caller is waiting");
-    assert_eq!(cache.shared.budget.available_permits(), BUDGET_UNITS);
+    assert_eq!(cache.shared.window.free.available_permits() as u64, PARTS);
     drop(cache);
     let batches = tokio::task::spawn_blocking(move || driver.join().unwrap()).await.unwrap();
     assert!(batches <= 20_000);
@@ -281,29 +281,28 @@ async fn a_cancelled_shutdown_still_stops_the_node() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn requests_count_against_the_budget_after_their_callers_stop_waiting() {
+async fn requests_fill_half_of_the_pool_also_after_their_callers_stop_waiting() {
     pace_clock();
     let (client, _driver) = fake_driver(Arc::new(ArcSwap::from_pointee(view(1))), |_| None);
+    client.memory().set_limit(64 << 20);
     let cache = CacheClient::open(client, Duration::from_millis(200)).await.unwrap();
-    // Each request takes 512 units. The callers stop waiting.
+    // Each request takes 512 KiB. The callers stop waiting.
     let set = crema_core::encode_ops(&[set_op(b"k", &[0; 511 * 1024], crema_core::SetExpire::Clear).unwrap()]).unwrap();
-    for _ in 0..BUDGET_UNITS / 512 {
+    for _ in 0..64 {
         let call = cache.execute_encoded(Slot(0), true, set.clone());
         assert!(tokio::time::timeout(Duration::from_millis(1), call).await.is_err());
     }
-    assert_eq!(cache.shared.budget.available_permits(), 0);
+    assert_eq!(cache.shared.window.free.available_permits(), 0);
     let error = cache.execute_encoded(Slot(0), false, Bytes::new()).await.unwrap_err();
-    assert!(matches!(error, CacheError::NotApplied { .. }), "with a full budget, nothing is executed: {error}");
+    assert!(matches!(error, CacheError::NotApplied { .. }), "with a full window, nothing is executed: {error}");
 }
 
 #[test]
 fn a_late_answer_does_not_reach_another_caller() {
-    let budget = Arc::new(Semaphore::new(8));
     let mut slab = Slab::default();
     let insert = |slab: &mut Slab, deadline| {
         let (answer, answered) = oneshot::channel();
-        let permit = budget.clone().try_acquire_owned().unwrap();
-        (slab.insert(Waiting { answer, deadline: MonoTime(deadline), permit }), answered)
+        (slab.insert(Waiting { answer, deadline: MonoTime(deadline), place: Place::default() }), answered)
     };
     let (first, mut first_answer) = insert(&mut slab, 0);
     let (kept, _kept_answer) = insert(&mut slab, u64::MAX);
