@@ -7,7 +7,7 @@
 mod reservations;
 
 use crate::cluster::table::ShardPlacement;
-use crate::context::Context;
+use crate::context::DataContext;
 use crate::effect::{BackupEvent, ClientResult, Destination, Requester, Send, ShardRequest};
 use crate::input::{BackupRequest, Token};
 use crate::message::{BackupBody, BackupEnd, BackupMessage, BackupReport, BackupStep, Channel, Control, encode_backup};
@@ -106,7 +106,7 @@ impl Backups {
         self.cut.take()
     }
 
-    pub(crate) fn take_request(&mut self, cx: &mut Context, now: Now, number: u64, request: BackupRequest) {
+    pub(crate) fn take_request(&mut self, cx: &mut DataContext<'_>, now: Now, number: u64, request: BackupRequest) {
         match (request, self.own.as_mut().filter(|own| own.number == number)) {
             (BackupRequest::Begin, _) => {
                 if let Err(why) = self.begin(cx, now, number, 1, now.mono) {
@@ -126,7 +126,14 @@ impl Backups {
     }
 
     /// It asks no replica before `from`.
-    fn begin(&mut self, cx: &mut Context, now: Now, number: u64, attempt: u32, from: MonoTime) -> Result<(), String> {
+    fn begin(
+        &mut self,
+        cx: &mut DataContext<'_>,
+        now: Now,
+        number: u64,
+        attempt: u32,
+        from: MonoTime,
+    ) -> Result<(), String> {
         let state = cx.state.as_ref().ok_or("this node has not joined its cluster: try again later")?;
         if self.own.is_some() {
             return Err("this node makes another backup: wait for its end".to_owned());
@@ -156,7 +163,7 @@ impl Backups {
         Ok(())
     }
 
-    fn announce(&self, cx: &mut Context) {
+    fn announce(&self, cx: &mut DataContext<'_>) {
         if cx.state.as_ref().is_some_and(|state| state.cluster_version >= SPLIT_VERSION) {
             cx.control_to_all(&Control::BacksUp(self.own.is_some()));
         }
@@ -173,7 +180,7 @@ impl Backups {
     }
 
     /// The slots of a shard have changed just before it learned of the backup.
-    pub(crate) fn slots_changed(&mut self, cx: &mut Context, now: Now) {
+    pub(crate) fn slots_changed(&mut self, cx: &mut DataContext<'_>, now: Now) {
         match self.own.as_ref().map(|own| (own.stage, own.attempt)) {
             Some((Stage::Reading(..), _)) => self.retry(cx, now, HAS_SPLIT.to_owned()),
             Some((_, attempt)) => self.begin_again(cx, now, attempt, now.mono),
@@ -182,7 +189,7 @@ impl Backups {
     }
 
     /// After a failure that need not repeat.
-    fn retry(&mut self, cx: &mut Context, now: Now, why: String) {
+    fn retry(&mut self, cx: &mut DataContext<'_>, now: Now, why: String) {
         let Some(own) = self.own.as_ref().filter(|own| own.attempt < MAX_ATTEMPTS) else {
             return self.fail(cx, now, why);
         };
@@ -193,7 +200,7 @@ impl Backups {
     }
 
     /// Releases all sources, and keeps the caller's number.
-    fn begin_again(&mut self, cx: &mut Context, now: Now, attempt: u32, from: MonoTime) {
+    fn begin_again(&mut self, cx: &mut DataContext<'_>, now: Now, attempt: u32, from: MonoTime) {
         let Some(number) = self.release(cx, now) else { return };
         if let Err(why) = self.begin(cx, now, number, attempt, from) {
             cx.out.backups.push((number, BackupEvent::Failed(why)));
@@ -201,12 +208,12 @@ impl Backups {
     }
 
     /// The node of a reserved replica that does not answer.
-    fn lost_source(&self, cx: &Context) -> Option<(ShardId, NodeId)> {
+    fn lost_source(&self, cx: &DataContext<'_>) -> Option<(ShardId, NodeId)> {
         let reserved = self.own.as_ref()?.sources.iter().filter(|source| source.keys.is_some());
         reserved.filter_map(|source| Some((source.shard, source.node?))).find(|(_, node)| !cx.links.is_live(*node))
     }
 
-    pub(crate) fn tick(&mut self, cx: &mut Context, now: Now) {
+    pub(crate) fn tick(&mut self, cx: &mut DataContext<'_>, now: Now) {
         self.reservations.tick(cx, now.mono);
         self.others.retain(|_, at| now.mono.since(*at) < SILENCE);
         if let Some((shard, node)) = self.lost_source(cx) {
@@ -233,8 +240,8 @@ impl Backups {
     }
 
     /// Asks the replicas that are not ready. That of this node comes first, because it needs no network.
-    fn reserve(&mut self, cx: &mut Context, now: Now) {
-        let (Some(mut own), Some(state)) = (self.own.take_if(|own| own.stage == Stage::Reserving), &cx.state) else {
+    fn reserve(&mut self, cx: &mut DataContext<'_>, now: Now) {
+        let (Some(mut own), Some(state)) = (self.own.take_if(|own| own.stage == Stage::Reserving), cx.state) else {
             return;
         };
         let mut steps = Vec::new();
@@ -256,7 +263,7 @@ impl Backups {
     }
 
     /// Backups of several nodes must not wait for each other's replicas. Each tries again after another time.
-    fn step_back(&mut self, cx: &mut Context, now: Now) {
+    fn step_back(&mut self, cx: &mut DataContext<'_>, now: Now) {
         let Some(own) = &mut self.own else { return };
         let (again, mut steps) = (now.mono.after(TURN * (1 + (own.id % 16) as u32) / 16), Vec::new());
         for source in &mut own.sources {
@@ -276,7 +283,7 @@ impl Backups {
 
     /// Takes the results of cuts from the host.
     #[inline]
-    pub(crate) fn take_cut_results(&mut self, cx: &mut Context, now: Now) {
+    pub(crate) fn take_cut_results(&mut self, cx: &mut DataContext<'_>, now: Now) {
         while self.open_cuts > 0
             && let Some(position) = cx.out.host.results.iter().position(|done| done.requester == Requester::Backup)
         {
@@ -296,7 +303,7 @@ impl Backups {
     }
 
     /// Asks for the next chunk, if it is due.
-    fn pull(&mut self, cx: &mut Context, now: Now) {
+    fn pull(&mut self, cx: &mut DataContext<'_>, now: Now) {
         if let Some(own) = self.own.as_mut().filter(|own| own.wanted > 0)
             && let (Stage::Reading(due), Some(&Source { shard, node: Some(node), next_chunk, .. })) =
                 (own.stage, own.sources.front())
@@ -310,7 +317,7 @@ impl Backups {
 
     fn take_report(
         &mut self,
-        cx: &mut Context,
+        cx: &mut DataContext<'_>,
         now: Now,
         from: NodeId,
         (backup, shard): (u64, ShardId),
@@ -376,7 +383,7 @@ impl Backups {
         }
     }
 
-    fn fail(&mut self, cx: &mut Context, now: Now, why: String) {
+    fn fail(&mut self, cx: &mut DataContext<'_>, now: Now, why: String) {
         if let Some(number) = self.release(cx, now) {
             cx.out.backups.push((number, BackupEvent::Failed(why)));
             self.announce(cx);
@@ -384,7 +391,7 @@ impl Backups {
     }
 
     /// Returns its number.
-    fn release(&mut self, cx: &mut Context, now: Now) -> Option<u64> {
+    fn release(&mut self, cx: &mut DataContext<'_>, now: Now) -> Option<u64> {
         let Backup { number, id, sources, .. } = self.own.take()?;
         for Source { shard, node, .. } in sources {
             let release = BackupMessage { backup: id, shard, body: BackupBody::Step(BackupStep::Release) };
@@ -394,14 +401,14 @@ impl Backups {
     }
 
     /// A replica of this node answers at once, so the backup can end in between.
-    fn send_steps(&mut self, cx: &mut Context, now: Now, steps: Vec<(NodeId, ShardId, BackupStep)>) {
+    fn send_steps(&mut self, cx: &mut DataContext<'_>, now: Now, steps: Vec<(NodeId, ShardId, BackupStep)>) {
         for (node, shard, step) in steps {
             let Some(own) = &self.own else { return };
             self.send(cx, now, node, BackupMessage { backup: own.id, shard, body: BackupBody::Step(step) });
         }
     }
 
-    fn send(&mut self, cx: &mut Context, now: Now, to: NodeId, message: BackupMessage) {
+    fn send(&mut self, cx: &mut DataContext<'_>, now: Now, to: NodeId, message: BackupMessage) {
         if to == cx.config.node {
             self.take_message(cx, now, to, message);
         } else if cx.links.peer(to).is_some() {
@@ -409,7 +416,7 @@ impl Backups {
         }
     }
 
-    pub(crate) fn take_message(&mut self, cx: &mut Context, now: Now, from: NodeId, message: BackupMessage) {
+    pub(crate) fn take_message(&mut self, cx: &mut DataContext<'_>, now: Now, from: NodeId, message: BackupMessage) {
         let BackupMessage { backup, shard, body } = message;
         match body {
             BackupBody::Report(report) => self.take_report(cx, now, from, (backup, shard), report),

@@ -1,6 +1,6 @@
 //! The replicas of this node that backups have reserved, and for how long. See `docs/design/backup.md`.
 
-use crate::context::Context;
+use crate::context::DataContext;
 use crate::limits::WHOLE_SHARE;
 use crate::message::{BackupEnd, BackupReport, BackupStep};
 use crema_core::{MonoTime, ShardId};
@@ -30,7 +30,7 @@ impl Reservations {
     /// Takes a step of the backup of any node.
     pub(super) fn serve(
         &mut self,
-        cx: &mut Context,
+        cx: &mut DataContext<'_>,
         now: MonoTime,
         backup: u64,
         shard: ShardId,
@@ -38,7 +38,7 @@ impl Reservations {
     ) -> Option<BackupReport> {
         let mut report = Some(BackupReport::Ended(BackupEnd::Lost));
         if !shard.is_meta() && cx.replicas.get(shard).is_some() {
-            cx.replicas.input(shard, &mut cx.out, |replica, _| {
+            cx.replicas.input(shard, cx.out, |replica, _| {
                 report = replica.group_mut().snapshots().backup_step(backup, step, self.until.len());
                 if replica.group().source.backup() == Some(backup) {
                     self.until.insert(shard, now.after(LEASE));
@@ -49,7 +49,7 @@ impl Reservations {
     }
 
     /// Replicas that sleep do not tick, so `Backups` does this.
-    pub(super) fn tick(&mut self, cx: &mut Context, now: MonoTime) {
+    pub(super) fn tick(&mut self, cx: &mut DataContext<'_>, now: MonoTime) {
         let replica =
             |shard: &ShardId| cx.replicas.get(*shard).filter(|replica| replica.group().source.backup().is_some());
         self.until.retain(|shard, _| replica(shard).is_some());
@@ -66,7 +66,7 @@ impl Reservations {
         let is_short = limit != 0 && bytes > limit / MEMORY_PARTS;
         for (shard, _) in self.until.iter().filter(|(_, until)| is_short || now >= **until) {
             let why = if is_short { BackupEnd::Memory } else { BackupEnd::Lost };
-            cx.replicas.input(*shard, &mut cx.out, |replica, _| replica.group_mut().snapshots().end_backup(why));
+            cx.replicas.input(*shard, cx.out, |replica, _| replica.group_mut().snapshots().end_backup(why));
         }
     }
 }

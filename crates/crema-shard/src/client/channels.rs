@@ -1,7 +1,7 @@
 //! Connects the two parts of the order of messages with the links, leaders and subscribers of this node.
 
 use crate::context::Context;
-use crate::effect::{ClientResult, Completion, Refusal};
+use crate::effect::{ClientResult, Completion, Effects, Refusal};
 use crate::input::ConnId;
 use crate::links::Heard;
 use crate::links::link::Room;
@@ -77,7 +77,7 @@ impl Channels {
             Ok(NodeRequest::Stamp { last, stamp }) => self.inbox.stamp(ticket, last, stamp, now.mono),
             _ => return false,
         };
-        reply.into_iter().for_each(|reply| answer(cx, ticket, reply));
+        reply.into_iter().for_each(|reply| answer(&mut cx.out, ticket, reply));
         if self.inbox.take_gap() {
             pubsub.report_loss(None, &mut cx.out.deliveries);
         }
@@ -97,7 +97,10 @@ impl Channels {
                 true => pubsub.report_loss(Some((kind, channel)), &mut cx.out.deliveries),
                 false => subscribers = pubsub.deliver(kind, channel, payload, &mut cx.out.deliveries),
             }
-            self.inbox.delivered(&due, subscribers).into_iter().for_each(|(ticket, reply)| answer(cx, ticket, reply));
+            self.inbox
+                .delivered(&due, subscribers)
+                .into_iter()
+                .for_each(|(ticket, reply)| answer(&mut cx.out, ticket, reply));
         }
         cx.out.has_more = true;
     }
@@ -253,8 +256,8 @@ fn needs_report(cx: &Context, node: NodeId, now: Now) -> bool {
     reports_lags(cx) && running(cx, node).is_some_and(is_recent)
 }
 
-pub(super) fn answer(cx: &mut Context, ticket: Ticket, reply: Reply) {
-    cx.out.host.answers.push((NO_SHARD, ticket, Answer::Outcome(Outcome::Reply(reply))));
+pub(super) fn answer(out: &mut Effects, ticket: Ticket, reply: Reply) {
+    out.host.answers.push((NO_SHARD, ticket, Answer::Outcome(Outcome::Reply(reply))));
 }
 
 /// This node, those to which it has a path, and the other ones of the table.

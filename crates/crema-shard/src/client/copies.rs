@@ -10,7 +10,7 @@
 //! The first answer of a shard names an entry. Later rounds ask for the same one, so new writes do not delay the reply.
 
 use crate::context::Context;
-use crate::effect::{ClientResult, Completion, Refusal};
+use crate::effect::{ClientResult, Completion, Effects, Refusal};
 use crate::input::{ClientRequest, ConnId, Token, WaitSignal};
 use crate::message::{Answer, AwaitCopies, Request, RequestBody, Ticket};
 use crema_core::{Epoch, LogIndex, MonoTime, Now, OpError, Outcome, Reply, ShardId};
@@ -98,7 +98,7 @@ impl CopyWait {
 
 impl CopyWaits {
     pub(super) fn begin(&mut self, cx: &mut Context, from: &ClientRequest, request: AwaitCopies, now: Now) {
-        self.finish(cx, from.conn, None);
+        self.finish(&mut cx.out, from.conn, None);
         let (pause, epoch, shards, id, unanswered, is_blocked) = Default::default();
         let token = from.token;
         let wait = CopyWait {
@@ -126,7 +126,7 @@ impl CopyWaits {
         }
         let mut lacking = wait.shards.iter().filter(|(_, count)| count.copies < count.wanted);
         if let Some(refusal) = lacking.find_map(|(shard, _)| cx.refusal(*shard, now)) {
-            return self.finish(cx, conn, Some(ClientResult::NotApplied(refusal)));
+            return self.finish(&mut cx.out, conn, Some(ClientResult::NotApplied(refusal)));
         }
         wait.unanswered = 0;
         for (shard, count) in wait.shards.iter_mut().filter(|(_, count)| count.copies < count.wanted) {
@@ -165,7 +165,7 @@ impl CopyWaits {
         let (pause, end) = (wait.pause, wait.end());
         wait.pause = (2 * pause).clamp(LEAST_PAUSE, MOST_PAUSE);
         match has_enough || end.is_some_and(|end| end <= now.mono) {
-            true => self.finish(cx, conn, None),
+            true => self.finish(&mut cx.out, conn, None),
             false if pause.is_zero() => self.ask(cx, conn, now),
             false => self.schedule(conn, end.map_or(now.mono.after(pause), |end| end.min(now.mono.after(pause)))),
         }
@@ -184,32 +184,34 @@ impl CopyWaits {
                 cx.out.blocked.push((conn, wait.token));
             }
             match wait.end().is_some_and(|end| end <= now.mono) {
-                true => self.finish(cx, conn, None),
+                true => self.finish(&mut cx.out, conn, None),
                 false => self.ask(cx, conn, now),
             }
         }
     }
 
-    pub(super) fn signal(&mut self, cx: &mut Context, (conn, token): (ConnId, Token), signal: WaitSignal) {
+    pub(super) fn signal(&mut self, out: &mut Effects, (conn, token): (ConnId, Token), signal: WaitSignal) {
         match signal {
             _ if self.open.get(&conn).is_none_or(|wait| wait.token != token) => {}
             WaitSignal::Delivered => {}
-            WaitSignal::TimeOut => self.finish(cx, conn, None),
-            WaitSignal::Interrupt => self.finish(cx, conn, Some(ClientResult::Reply(Reply::Error(OpError::Unblocked)))),
+            WaitSignal::TimeOut => self.finish(out, conn, None),
+            WaitSignal::Interrupt => {
+                self.finish(out, conn, Some(ClientResult::Reply(Reply::Error(OpError::Unblocked))))
+            }
         }
     }
 
-    fn finish(&mut self, cx: &mut Context, conn: ConnId, error: Option<ClientResult>) {
+    fn finish(&mut self, out: &mut Effects, conn: ConnId, error: Option<ClientResult>) {
         let Some(wait) = self.forget(conn) else { return };
         let result = error.unwrap_or_else(|| ClientResult::Reply(wait.reply()));
-        cx.out.completions.push(Completion { conn, token: wait.token, result, reservation: None });
+        out.completions.push(Completion { conn, token: wait.token, result, reservation: None });
     }
 
     /// A recovery has re-created the shard, perhaps without the awaited writes.
-    pub(super) fn recreated(&mut self, cx: &mut Context, shard: ShardId) {
+    pub(super) fn recreated(&mut self, out: &mut Effects, shard: ShardId) {
         let waiting = self.open.iter().filter(|(_, wait)| wait.shards.contains_key(&shard));
         for conn in Vec::from_iter(waiting.map(|(conn, _)| *conn)) {
-            self.finish(cx, conn, Some(ClientResult::NotApplied(Refusal::Lost(shard))));
+            self.finish(out, conn, Some(ClientResult::NotApplied(Refusal::Lost(shard))));
         }
     }
 

@@ -94,7 +94,7 @@ impl Messages {
                     }
                     _ => self.pubsub.serve(&request, &mut cx.out.deliveries),
                 };
-                answer(cx, ticket, reply);
+                answer(&mut cx.out, ticket, reply);
             }
         }
     }

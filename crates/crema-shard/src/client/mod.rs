@@ -114,7 +114,7 @@ impl Clients {
         self.waits.signal(caller, signal, now.mono);
         self.with_cross_shard_waits(cx, now, |waits, at| waits.signal(caller, signal, at));
         self.send_for_waits(cx);
-        self.messages.copies.signal(cx, (conn, token), signal);
+        self.messages.copies.signal(&mut cx.out, (conn, token), signal);
     }
 
     // ---- requests ----------------------------------------------------------------------------------------------

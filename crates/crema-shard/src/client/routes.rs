@@ -106,7 +106,7 @@ impl Clients {
             cx.state.as_ref().is_some_and(|before| state.recreated(*shard) != before.recreated(*shard))
         };
         for shard in Vec::from_iter(state.groups().filter(is_recreated)) {
-            self.messages.copies.recreated(cx, shard);
+            self.messages.copies.recreated(&mut cx.out, shard);
             self.gateway.recreated(shard, &mut cx.out.host.results);
         }
         self.dispatcher.set_cluster_version(state.cluster_version);

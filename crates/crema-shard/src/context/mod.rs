@@ -5,6 +5,7 @@
 mod delays;
 mod disk_watch;
 mod for_control;
+mod for_data;
 mod full_disks;
 mod leaders;
 mod majority;
@@ -12,6 +13,7 @@ mod majority;
 pub(crate) use delays::{LongWork, Reported};
 pub use disk_watch::DISK_TIMEOUT;
 pub(crate) use for_control::ControlContext;
+pub(crate) use for_data::DataContext;
 
 use crate::cluster::table::{Lineage, MetaCommand, MetaState};
 use crate::config::HostConfig;
@@ -97,6 +99,10 @@ impl Context {
         }
     }
 
+    pub(crate) fn for_data(&mut self) -> DataContext<'_> {
+        DataContext::new(self)
+    }
+
     pub(crate) fn for_control(&mut self) -> ControlContext<'_> {
         ControlContext::new(self)
     }
@@ -176,9 +182,11 @@ impl Context {
     }
 
     pub(crate) fn control_to_all(&mut self, c: &Control) {
-        let frame = encode_control(c);
-        for to in self.links.peers().keys() {
-            self.out.sends.push(Send { to: *to, channel: Channel::Urgent, frame: frame.clone() });
-        }
+        control_to_all(&self.links, c, &mut self.out);
     }
+}
+
+fn control_to_all(links: &Links, message: &Control, out: &mut Effects) {
+    let frame = encode_control(message);
+    out.sends.extend(links.peers().keys().map(|to| Send { to: *to, channel: Channel::Urgent, frame: frame.clone() }));
 }

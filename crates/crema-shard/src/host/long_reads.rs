@@ -6,7 +6,7 @@
 //! ```
 
 use crate::TaskId;
-use crate::context::Context;
+use crate::context::DataContext;
 use crate::leader::Read;
 use crate::message::{Answer, Ticket};
 use bytes::Bytes;
@@ -80,7 +80,7 @@ impl LongReads {
     /// Takes a new long read, or its repetition.
     pub(super) fn serve(
         &mut self,
-        cx: &mut Context,
+        cx: &mut DataContext<'_>,
         now: Now,
         shard: ShardId,
         ticket: Ticket,
@@ -105,14 +105,14 @@ impl LongReads {
                 let (asked, stage) = (now.mono, Stage::Confirming);
                 self.open.push(Open { shard, ticket, room: room as usize, most: most as usize, asked, stage });
                 let read = Read { ticket, ops, room, is_long: true, splits, estimate: None };
-                return cx.replicas.request(shard, ticket, &mut cx.out, |replica, out| replica.read(read, out));
+                return cx.replicas.request(shard, ticket, cx.out, |replica, out| replica.read(read, out));
             }
         };
         cx.out.host.answers.push((shard, ticket, answer));
     }
 
     /// Call this before the answers of the replicas are returned.
-    pub(super) fn take_confirmed(&mut self, cx: &mut Context, answers: &[(ShardId, Ticket, Answer)]) {
+    pub(super) fn take_confirmed(&mut self, cx: &mut DataContext<'_>, answers: &[(ShardId, Ticket, Answer)]) {
         for (ticket, read) in cx.out.host.long_reads.drain(..) {
             if let Some(open) = self.find(ticket).filter(|open| matches!(open.stage, Stage::Confirming)) {
                 open.stage = Stage::Copied(read);
@@ -134,7 +134,7 @@ impl LongReads {
 
     /// The replies for other nodes share the memory of the backlog. The largest one does not count, so that it neither
     /// waits for ever, nor lets others wait.
-    fn start(&mut self, cx: &mut Context) {
+    fn start(&mut self, cx: &mut DataContext<'_>) {
         let most_running = if cx.replicas.max_memory() > 0 { RUNNING_WITH_MEMORY_LIMIT } else { RUNNING };
         for position in 0..self.open.len() {
             let next = &self.open[position];
@@ -166,7 +166,7 @@ impl LongReads {
         }
     }
 
-    pub(super) fn task_done(&mut self, cx: &mut Context, number: u64) {
+    pub(super) fn task_done(&mut self, cx: &mut DataContext<'_>, number: u64) {
         let is_awaited = |open: &&mut Open| matches!(open.stage, Stage::Running(running, _) if running == number);
         let Some(open) = self.open.iter_mut().find(is_awaited) else { return };
         let Stage::Running(_, task) = std::mem::replace(&mut open.stage, Stage::Sending) else { return };

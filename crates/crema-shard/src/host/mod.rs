@@ -28,7 +28,7 @@ use crate::backup::Backups;
 use crate::client::Clients;
 use crate::cluster::table::MetaState;
 use crate::config::HostConfig;
-use crate::context::Context;
+use crate::context::{Context, DataContext};
 use crate::control::{self, ControlPlane, NewTable, RecoveryStep};
 use crate::disk_room::DiskRoom;
 use crate::effect::{BadFrame, Note};
@@ -178,7 +178,7 @@ impl Host {
             Input::JobAsks(id, question) => {
                 self.transactions.take_question(cx, self.clients.slots(), now, id, question)
             }
-            Input::TaskDone(TaskId::LongRead(number)) => self.long_reads.task_done(cx, number),
+            Input::TaskDone(TaskId::LongRead(number)) => self.long_reads.task_done(&mut cx.for_data(), number),
             Input::TaskDone(TaskId::OfReplica(id)) => {
                 cx.replicas.input(id.shard, &mut cx.out, |replica, out| replica.task_done(id, out))
             }
@@ -222,8 +222,8 @@ impl Host {
         self.clients.submit(&mut self.cx, now, request);
     }
 
-    fn with_backups(&mut self, now: Now, act: impl FnOnce(&mut Backups, &mut Context)) {
-        act(&mut self.backups, &mut self.cx);
+    fn with_backups(&mut self, now: Now, act: impl FnOnce(&mut Backups, &mut DataContext<'_>)) {
+        act(&mut self.backups, &mut self.cx.for_data());
         self.backups.take_cut().into_iter().for_each(|cut| self.clients.submit_to_shard(&mut self.cx, now, cut));
     }
 

@@ -66,7 +66,7 @@ impl Host {
             self.advance_reshaping(now);
             has_moved = true;
         }
-        self.long_reads.take_confirmed(&mut self.cx, &answers);
+        self.long_reads.take_confirmed(&mut self.cx.for_data(), &answers);
         roles.into_iter().for_each(|shard| self.leadership_changed(shard, now));
         answers.drain(..).for_each(|(shard, ticket, answer)| self.return_answer(now, shard, ticket, answer));
         self.answers = answers;
@@ -132,7 +132,7 @@ impl Host {
                 self.cx.replicas.read(r.shard, ticket, ops, (room, r.splits), &mut self.cx.out)
             }
             RequestBody::LongRead { ops, room, most } => {
-                self.long_reads.serve(&mut self.cx, now, r.shard, ticket, ops, (room, most, r.splits))
+                self.long_reads.serve(&mut self.cx.for_data(), now, r.shard, ticket, ops, (room, most, r.splits))
             }
             RequestBody::OpenSession => {
                 self.cx.replicas.open_session(r.shard, ticket, process.gateway(), &mut self.cx.out)
