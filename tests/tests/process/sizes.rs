@@ -78,6 +78,16 @@ fn a_full_node_returns_many_values_while_they_are_written() {
 }
 
 #[test]
+fn a_read_of_many_keys_keeps_its_place_in_its_pipeline() {
+    within_promise((1, 1), 256, REFUSES, |_, client| {
+        let keys = String::from_iter((0..17_000).map(|n| format!("$5\r\n{n:05}\r\n")));
+        client.send(format!("SET 00000 v\r\n*17001\r\n$4\r\nMGET\r\n{keys}DEL 00000\r\n").as_bytes()).unwrap();
+        let [_, Value::Array(values), deleted] = [(); 3].map(|()| client.read().unwrap()) else { panic!("values") };
+        assert_eq!((&values[0], deleted), (&Value::bulk("v"), Value::Int(1)));
+    });
+}
+
+#[test]
 fn a_full_follower_holds_the_large_reply_of_a_transaction_once() {
     // At most one of them leads.
     for node in [1, 2] {

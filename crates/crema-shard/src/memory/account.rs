@@ -211,6 +211,11 @@ impl Reservation {
         }
     }
 
+    /// Counts its bytes in the pool from now on, so that the next client need not wait for them.
+    pub(crate) fn without_turn(self) -> Reservation {
+        self.account.count(self.bytes)
+    }
+
     /// Takes over the granted bytes of another reservation of the same client.
     pub(crate) fn add(&mut self, mut other: Reservation) {
         if other.has_turn() {

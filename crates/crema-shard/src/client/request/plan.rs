@@ -423,8 +423,12 @@ impl<'v> Routing<'v> {
         if !allows_large && !is_plain(&placed) {
             return None;
         }
-        let may_validate = || is_plain(&placed) || ops.len() <= validated_read::MAX_KEYS && !self.is_cluster_client;
-        Some(match load.write || self.pipeline.widens || is_huge || !may_validate() {
+        let may_validate = match is_plain(&placed) {
+            true => !self.pipeline.widens,
+            // In the log, each replica would hold all its values.
+            false => matches!(ops[0], Op::Get(_)) && ops.len() <= validated_read::MAX_KEYS,
+        };
+        Some(match load.write || is_huge || !may_validate {
             true => Request {
                 target: Target::Transaction(Some(place.slot()), Box::default()),
                 ops: placed,
@@ -435,7 +439,8 @@ impl<'v> Routing<'v> {
                 Request {
                     target: Target::ValidatedRead,
                     ops: placed.slice_ref(CrossShard::inner(&placed)),
-                    load: Load { width, is_cross_shard: true, ..load },
+                    // No lane keeps its rounds together, so later commands wait also in its own shard.
+                    load: Load { width, is_cross_shard: true, to: None, ..load },
                 }
             }
         })

@@ -1,4 +1,5 @@
-//! Reads keys of several shards at one moment, without pausing any. See `docs/design/transactions.md`.
+//! Reads keys at one moment without pausing a shard: keys of several shards, or too many for one request.
+//! See `docs/design/transactions.md`.
 //!
 //! ```text
 //!   read versions and values --> read the versions again --equal--> done
@@ -9,7 +10,7 @@
 //! The transaction returns only the values that differ from those of the last try, so the log carries few of them.
 
 use bytes::Bytes;
-use crema_core::limits::PLAIN_REPLY_BYTES;
+use crema_core::limits::{PLAIN_OPS, PLAIN_REPLY_BYTES};
 use crema_core::mutant::{Mutant, planted};
 use crema_core::operation::cross_shard::{CrossShard, Version};
 use crema_core::operation::string::{Get, GetChanged};
@@ -22,8 +23,8 @@ pub(super) const MAX_KEYS: usize = 64 * 1024;
 pub(super) const PIECE_OPS: usize = 4096;
 /// A cross-shard transaction always succeeds, but pauses the writes of its shards.
 const TRIES: u32 = 2;
-/// The core thread hashes so many bytes in about 15 ms. The transaction returns the other values again.
-const MAX_HASHED_BYTES: usize = 128 << 20;
+/// The core thread hashes so many bytes in about 8 ms. The transaction returns the other values again.
+const MAX_HASHED_BYTES: usize = 64 << 20;
 
 #[derive(Debug)]
 pub(super) struct ValidatedRead {
@@ -98,7 +99,8 @@ impl ValidatedRead {
                 };
                 match versions.iter().zip(&replies).all(is_same) || is_split() {
                     true => Next::Done(values),
-                    false if self.tries < TRIES => self.read_values(),
+                    // With so many keys, nearly each write changes one of their slots.
+                    false if self.tries < TRIES && self.keys() <= PLAIN_OPS => self.read_values(),
                     false => self.read_in_job(values),
                 }
             }

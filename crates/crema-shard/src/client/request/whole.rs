@@ -148,7 +148,11 @@ impl Whole {
         }
         match &mut next {
             Next::Read(_, count) => self.replies = vec![Reply::Nil; *count],
-            Next::Job(_) => (self.replies, self.read) = (vec![Reply::Nil; validated_read.keys()], None),
+            Next::Job(_) => {
+                (self.replies, self.read) = (vec![Reply::Nil; validated_read.keys()], None);
+                // A transaction can wait for long work.
+                self.reservation = self.reservation.take().map(Reservation::without_turn);
+            }
             Next::Done(replies) => (self.replies, self.kind) = (std::mem::take(replies), Kind::Each),
         }
         Some(next)
