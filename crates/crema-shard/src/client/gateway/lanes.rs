@@ -74,6 +74,10 @@ enum Long {
 }
 
 impl Lane {
+    fn holds_part(&self) -> bool {
+        self.held.iter().any(|request| request.token.is_of_part())
+    }
+
     /// Returns whether the deadlines of its held requests move by this tick.
     fn tick(&mut self, tick: Duration, now: MonoTime) -> bool {
         let (has_work, lacks_memory) = match self.long.as_deref_mut() {
@@ -369,6 +373,7 @@ impl Lanes {
 
     /// Sends the first read of a lane if its reply gets the memory. Otherwise the lane waits on.
     fn reserve_reply(&mut self, flows: &mut Flows, id: LaneId, done: &mut Vec<ShardResult>) {
+        let has_part = self.all.get(&id).is_some_and(Lane::holds_part);
         let account = self.account(id.0).cloned();
         let Some(lane) = self.all.get_mut(&id) else { return };
         let Some(need) = &mut lane.needs else { return };
@@ -377,7 +382,7 @@ impl Lanes {
             return self.waiting_for_memory.push_back(id);
         }
         let (needs, token) = (need.bytes, lane.held.front().map_or(Token(0), |read| read.token));
-        let mut reservation = match need.poll(account.as_ref(), token) {
+        let mut reservation = match need.poll(account.as_ref(), token, has_part) {
             Poll::Pending => return self.waiting_for_memory.push_back(id),
             Poll::Ready(Ok(reservation)) => reservation,
             Poll::Ready(Err(error)) => {

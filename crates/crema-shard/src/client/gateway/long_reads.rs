@@ -60,12 +60,13 @@ impl LongRead {
         &mut self,
         request: &mut ShardRequest,
         account: Option<&Arc<Account>>,
+        delays_part: bool,
         flows: &mut Flows,
         now: MonoTime,
     ) -> Result<Option<(NodeId, Request)>, OpError> {
         self.most = account.map_or(MAX_REPLY_BYTES as u64, |account| account.ledger().max_reply_bytes());
         if let Some(need) = &mut self.needs {
-            let Poll::Ready(reservation) = need.poll(account, request.token) else { return Ok(None) };
+            let Poll::Ready(reservation) = need.poll(account, request.token, delays_part) else { return Ok(None) };
             (request.room, self.reservation, self.needs) = (need.bytes, reservation?, None);
         }
         let target = flows.target(request.to);

@@ -17,15 +17,17 @@ impl Need {
         Need { bytes, queued: None }
     }
 
-    /// The node's own reads have no account, and need no reservation.
+    /// The node's own reads have no account, and need no reservation. A read that `delays_part` of another request must
+    /// not wait for the earlier requests of its client, because that may be one of them.
     pub(super) fn poll(
         &mut self,
         account: Option<&Arc<Account>>,
         token: Token,
+        delays_part: bool,
     ) -> Poll<Result<Option<Reservation>, OpError>> {
         let Some(account) = account else { return Poll::Ready(Ok(None)) };
         let is_part = token.is_of_part();
-        if !is_part && account.would_pile_up(token) {
+        if !is_part && !delays_part && account.would_pile_up(token) {
             self.queued = None;
             return Poll::Pending;
         }

@@ -40,10 +40,10 @@ impl Lanes {
         let mut by_deadline = Vec::from_iter(self.long.iter().copied());
         by_deadline.sort_by_cached_key(|id| Some(self.all.get(id)?.held.front()?.deadline));
         for id in by_deadline {
-            let account = self.account(id.0).cloned();
+            let (account, has_part) = (self.account(id.0).cloned(), self.all.get(&id).is_some_and(Lane::holds_part));
             let first = self.all.get_mut(&id).filter(|lane| lane.open.reads == 0).and_then(Lane::long_mut);
             let Some((Long::Read(read), request)) = first else { continue };
-            match read.poll(request, account.as_ref(), flows, now) {
+            match read.poll(request, account.as_ref(), has_part, flows, now) {
                 Ok(request) => send.extend(request),
                 Err(error) => self.end_long(flows, id, (ClientResult::Reply(Reply::Error(error)), None), done),
             }

@@ -51,3 +51,17 @@ fn replies_do_not_pile_up_behind_an_open_request() {
         assert_eq!((r.sent().len(), account.ledger().queued()), (sent, sent));
     }
 }
+
+#[test]
+fn a_reply_does_not_wait_for_a_request_whose_next_round_is_behind_it() {
+    let (mut r, account) = (Rig::new(), Ledger::new(150_000).open());
+    r.g.connection_opened(ConnId(9), account.clone());
+    account.set_held(100_000);
+    account.set_first_open(Token(1));
+    r.submit(9, 3, false);
+    let id = r.sent()[0].1.id;
+    r.answer(id, Answer::Larger(100_000));
+    assert!(r.sent().is_empty());
+    r.submit(9, Token::OF_HOST | 7, false);
+    assert!(!r.sent().is_empty());
+}
