@@ -53,6 +53,16 @@ fn an_empty_node_returns_one_value_a_hundred_times() {
 }
 
 #[test]
+fn a_reply_that_is_too_large_gets_an_error_with_the_size_that_fits() {
+    within_promise((1, 1), 64, REFUSES, |_, client| {
+        for_each(client, 0..1, &[&set("", 1_000_000)]).unwrap();
+        let (_, error) = for_each(client, 0..1, &[&format!("MGET{}", format!(" {:040}", 0).repeat(200))]).unwrap_err();
+        let mb = error.split(' ').skip_while(|word| *word != "now").nth(1).expect(&error).parse().unwrap();
+        expect_values(client, std::iter::repeat_n(0, mb), 1_000_000);
+    });
+}
+
+#[test]
 fn a_full_node_returns_a_large_part_of_its_data_at_once() {
     for (shards, mb, count, bytes) in [(1, 64, 210, 100_000), (3, 64, 2_100, 10_000), (1, 128, 30_000, 1_000)] {
         within_promise((3, shards), mb, REFUSES, |cluster, client| {

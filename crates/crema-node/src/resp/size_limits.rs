@@ -1,6 +1,10 @@
 //! How large a command or a transaction may be, and the errors beyond that. `docs/limits.md` has all limits.
 
-use crema_core::limits::{MAX_ARGUMENTS, MAX_REQUEST_BYTES, MAX_VALUE_BYTES, PLAIN_REQUEST_BYTES, PLAIN_VALUE_BYTES};
+use bytes::BytesMut;
+use crema_core::limits::{
+    MAX_ARGUMENTS, MAX_REQUEST_BYTES, MAX_VALUE_BYTES, PLAIN_REPLY_BYTES, PLAIN_REQUEST_BYTES, PLAIN_VALUE_BYTES,
+};
+use crema_core::resp::encode::LINE_END;
 use crema_core::version::LARGE_VERSION;
 use crema_shard::memory::{Ledger, Size};
 
@@ -99,6 +103,16 @@ impl SizeLimits {
             false => " with the memory that this node has for clients: send less at once, or raise max_memory",
         };
         format!("ERR too large: {limit}{advice}")
+    }
+}
+
+/// `out` has one error from `start` on. If its reply was too large, this adds the limit, which no shard knows.
+pub(crate) fn name_reply_limit(out: &mut BytesMut, start: usize, memory: &Ledger) {
+    if out[start..].ends_with(b"or less if max_memory is low\r\n") {
+        let (read, write) = (memory.max_reply_bytes() >> 20, PLAIN_REPLY_BYTES >> 20);
+        let sizes = format!(": now {read} MiB for a read, and at least {write} MiB for a write or a script\r\n");
+        out.truncate(out.len() - LINE_END.len());
+        out.extend_from_slice(sizes.as_bytes());
     }
 }
 

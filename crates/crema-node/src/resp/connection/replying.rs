@@ -8,6 +8,7 @@ use super::window::MAX_OUTPUT_BYTES;
 use super::{Connection, resending, script_errors};
 use crate::clock;
 use crate::resp::commands::pubsub;
+use crate::resp::size_limits;
 use crate::resp::transport::Writer;
 use crema_core::{MonoTime, Reply};
 use crema_shard::client::request::result_size;
@@ -221,6 +222,7 @@ impl Connection {
         if let Some(start) = error {
             let is_followed = !self.queue.is_empty() || self.input.may_have_more();
             resending::prevent(out, start, &link.info, link.kind, is_followed);
+            size_limits::name_reply_limit(out, start, &link.front.client_memory);
         }
         let began = if self.has_waited(token) { now } else { began };
         self.tally.answered(name, &link.front.stats, now.0.saturating_sub(began.0), error.is_some());
