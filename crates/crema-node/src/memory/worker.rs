@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 /// Work then goes on without room, because eviction may not help.
 const PATIENCE: Duration = Duration::from_secs(1);
-/// After a wait in vain, growing work does not wait again for so long.
+/// After stops in vain, the jobs of a shard do not stop again for so long.
 const RETRY_AFTER: Duration = Duration::from_secs(10);
 /// Scratch memory grows by about so many bytes at a time.
 const STEP_BYTES: u64 = 2 << 20;
@@ -20,13 +20,15 @@ const CHECK: Duration = Duration::from_millis(2);
 thread_local! {
     static LEDGER: RefCell<Option<Arc<Ledger>>> = const { RefCell::new(None) };
     static IS_READ: Cell<bool> = const { Cell::new(false) };
-    static GAVE_UP: Cell<Option<Instant>> = const { Cell::new(None) };
+    /// The present work has waited in vain.
+    static HAS_GIVEN_UP: Cell<bool> = const { Cell::new(false) };
 }
 
 /// Call this on a worker thread, before its work.
 pub(crate) fn begin(ledger: &Arc<Ledger>, is_read: bool) {
     LEDGER.set(Some(ledger.clone()));
     IS_READ.set(is_read);
+    HAS_GIVEN_UP.set(false);
     crema_core::task::set_memory_gate(wait_for_scratch);
 }
 
@@ -38,27 +40,27 @@ fn ledger_for(bytes: u64) -> Option<Arc<Ledger>> {
 
 /// Counts bytes that the worker is about to allocate.
 pub(crate) fn reserve(cost: Cost) -> Option<Work> {
-    let (ledger, began) = (ledger_for(cost.bytes)?, Instant::now());
-    loop {
-        match ledger.reserve_work(cost, !IS_READ.get() || began.elapsed() > PATIENCE) {
-            None => std::thread::sleep(CHECK),
-            work => return work,
-        }
-    }
+    let ledger = ledger_for(cost.bytes)?;
+    wait(|| ledger.reserve_work(cost, false)).or_else(|| ledger.reserve_work(cost, true))
 }
 
 fn wait_for_scratch(held: u64, more: u64) {
-    let (Some(ledger), began) = (ledger_for(held + more), Instant::now()) else { return };
-    while IS_READ.get() && ledger.room() < more {
-        ledger.add_demand(Cost::of_value(held + more / 2));
-        if GAVE_UP.get().is_some_and(|at| at.elapsed() < RETRY_AFTER) {
-            return;
+    let Some(ledger) = ledger_for(held + more).filter(|ledger| IS_READ.get() && ledger.room() < more) else { return };
+    ledger.add_demand(Cost::of_value(held + more / 2));
+    wait(|| (ledger.room() >= more).then_some(()));
+}
+
+/// `None` if the worker must go on without the room.
+fn wait<T>(take_room: impl Fn() -> Option<T>) -> Option<T> {
+    let began = Instant::now();
+    while IS_READ.get() && !HAS_GIVEN_UP.get() {
+        if let Some(taken) = take_room() {
+            return Some(taken);
         }
-        if began.elapsed() > PATIENCE {
-            GAVE_UP.set(Some(Instant::now()));
-        }
+        HAS_GIVEN_UP.set(began.elapsed() > PATIENCE);
         std::thread::sleep(CHECK);
     }
+    None
 }
 
 /// Whether a job with so much scratch memory should stop. `None` for a small job.

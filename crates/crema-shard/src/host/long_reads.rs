@@ -9,7 +9,6 @@ use crate::TaskId;
 use crate::context::DataContext;
 use crate::leader::Read;
 use crate::message::{Answer, Ticket};
-use bytes::Bytes;
 use crema_core::limits::{PLAIN_REPLY_BYTES, request_limits};
 use crema_core::task::Task;
 use crema_core::{LongRead, MonoTime, Now, OpError, Outcome, ReadResult, Reply, ShardId};
@@ -78,15 +77,8 @@ impl LongReads {
     }
 
     /// Takes a new long read, or its repetition.
-    pub(super) fn serve(
-        &mut self,
-        cx: &mut DataContext<'_>,
-        now: Now,
-        shard: ShardId,
-        ticket: Ticket,
-        ops: Bytes,
-        (room, most, splits): (u32, u32, u32),
-    ) {
+    pub(super) fn serve(&mut self, cx: &mut DataContext<'_>, now: Now, shard: ShardId, read: Read, most_bytes: u32) {
+        let Read { ticket, room, .. } = read;
         let is_on_link = cx.links.bulky().any(|(to, _, id, _)| (to, id) == (ticket.origin, ticket.id));
         let copied: usize = self.open.iter().map(Open::copied_bytes).sum();
         let is_full = self.open.len() >= MAX_OPEN || copied > PLAIN_REPLY_BYTES;
@@ -103,8 +95,7 @@ impl LongReads {
             None if is_full => Answer::Busy,
             None => {
                 let (asked, stage) = (now.mono, Stage::Confirming);
-                self.open.push(Open { shard, ticket, room: room as usize, most: most as usize, asked, stage });
-                let read = Read { ticket, ops, room, is_long: true, splits, estimate: None };
+                self.open.push(Open { shard, ticket, room: room as usize, most: most_bytes as usize, asked, stage });
                 return cx.replicas.request(shard, ticket, cx.out, |replica, out| replica.read(read, out));
             }
         };

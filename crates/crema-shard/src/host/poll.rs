@@ -5,6 +5,7 @@ use crate::client::copies::count_copies;
 use crate::client::gateway::{is_same_request, is_short_read};
 use crate::client::{STEP_ID, kept_replies};
 use crate::effect::{Effects, Stage};
+use crate::leader::Read;
 use crate::links::link::{Message, Room};
 use crate::members::Member;
 use crate::message::{Answer, MAX_FRAME_BYTES, NO_SHARD, Request, RequestBody, Ticket};
@@ -132,7 +133,8 @@ impl Host {
                 self.cx.replicas.read(r.shard, ticket, ops, (room, r.splits), &mut self.cx.out)
             }
             RequestBody::LongRead { ops, room, most } => {
-                self.long_reads.serve(&mut self.cx.for_data(), now, r.shard, ticket, ops, (room, most, r.splits))
+                let read = Read { ticket, ops, room, is_long: true, splits: r.splits, estimate: None };
+                self.long_reads.serve(&mut self.cx.for_data(), now, r.shard, read, most)
             }
             RequestBody::OpenSession => {
                 self.cx.replicas.open_session(r.shard, ticket, process.gateway(), &mut self.cx.out)

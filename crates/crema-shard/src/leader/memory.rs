@@ -364,10 +364,13 @@ impl Memory {
         let budget = self.share.budget.filter(|budget| budget.bytes > 0);
         let wanted = budget.map_or(limits.max_bytes, |budget| limits.max_bytes.min(budget.bytes));
         let excess = limits.max_bytes.min(self.share.used_then).saturating_sub(wanted);
+        // Half of what `apply` allows beyond the limit.
+        let tolerance = wanted / 32;
+        // Writes leave an eighth of what is freed, or the shard would never reach its budget under load.
+        let reusable = excess - excess / 8;
         let most = match limits.policy == LimitPolicy::Evict && self.can_evict(machine) {
-            // Writes leave a part of what is freed, or the shard would never reach its budget under load.
-            true if excess > wanted / 32 => wanted + (excess - excess / 8).max(wanted / 32) + self.coming_room() / 2,
-            true => wanted + wanted / 32 + self.coming_room(),
+            true if excess > tolerance => wanted + reusable.max(tolerance) + self.coming_room() / 2,
+            true => wanted + tolerance + self.coming_room(),
             false => wanted + excess,
         };
         Some(most.saturating_sub(machine.used() + self.in_flight_bytes))
