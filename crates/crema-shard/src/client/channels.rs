@@ -24,7 +24,7 @@ pub(super) struct Channels {
     inbox: Inbox,
     silence: Silence,
     succession: Succession,
-    /// They wait until the sender has room, and this process [leaves a trace](leaves_a_trace).
+    /// They wait until the sender has room, and this process [is known](is_known_to_all).
     waiting: VecDeque<(Publisher, Bytes)>,
 }
 
@@ -116,7 +116,7 @@ impl Channels {
         for (message, request) in std::mem::take(&mut cx.out.host.messages) {
             self.publish(Publisher::Leader(message), request);
         }
-        let may_offer = !self.waiting.is_empty() && leaves_a_trace(cx);
+        let may_offer = !self.waiting.is_empty() && is_known_to_all(cx);
         while may_offer
             && !self.sender.is_full()
             && let Some((publisher, request)) = self.waiting.pop_front()
@@ -224,12 +224,12 @@ impl Channels {
     }
 }
 
-/// Whether each node can learn of this process, also after its end: from the table, or because they have spoken.
-fn leaves_a_trace(cx: &Context) -> bool {
+/// Whether each node can learn of this process, also after its end: from the table, or from its own frames.
+fn is_known_to_all(cx: &Context) -> bool {
     let Some(state) = &cx.state else { return false };
-    let has_spoken = |node: &NodeId| *node == cx.config.node || !cx.links.heard(*node).is_empty();
+    let was_heard = |node: NodeId| node == cx.config.node || !cx.links.heard(node).is_empty();
     state.nodes.get(&cx.config.node).is_some_and(|record| record.incarnation == cx.config.incarnation)
-        || state.nodes.keys().all(has_spoken)
+        || state.nodes.iter().all(|(node, record)| record.declined || was_heard(*node))
 }
 
 fn reports_lags(cx: &Context) -> bool {

@@ -14,8 +14,10 @@ struct Known {
     last: Option<Process>,
     /// Since then, the node was out of reach while this one had subscribers.
     was_missed: bool,
-    /// Of its last record: whether it is approved, and whether it is declined.
-    standing: Option<(bool, bool)>,
+    /// Its last record let it hold replicas.
+    was_approved: bool,
+    /// No operator had removed it.
+    was_admitted: bool,
 }
 
 impl Succession {
@@ -28,10 +30,9 @@ impl Succession {
     ) -> bool {
         let known = self.0.entry(node).or_default();
         known.was_missed = has_subscribers && (known.was_missed || reached.is_none());
-        let before = known.standing.replace((record.approved, record.declined));
-        let is_removed =
-            before.is_some_and(|(approved, declined)| approved && !record.approved || !declined && record.declined);
-        // No later process may come to show the gap.
+        let is_removed = known.was_approved && !record.approved || known.was_admitted && record.declined;
+        (known.was_approved, known.was_admitted) = (record.approved, !record.declined);
+        // A removed node may never return, so report the gap now.
         if is_removed && known.was_missed {
             return true;
         }
