@@ -44,9 +44,9 @@ pub use leased::published::{Found, Published};
 pub use limits::{LimitPolicy, MemoryLimits};
 pub use log::chunks::LargeEntry;
 pub use log::codec::{
-    EntryBuilder, EntryView, OpsRef, Victims, decode_entry, encode_advance, encode_check_digest, encode_checked,
-    encode_each, encode_evict, encode_open_session, encode_ops, encode_remove, encode_set_headroom, encode_set_limits,
-    encode_use_version, join_ops,
+    EntryBuilder, EntryView, OpsRef, Victims, decode_entry, encode_advance, encode_check_digest, encode_each,
+    encode_evict, encode_open_session, encode_ops, encode_remove, encode_set_headroom, encode_set_limits,
+    encode_trusted, encode_use_version, join_ops,
 };
 pub use log::snapshot::{Restore, SnapshotStep};
 pub use operation::{Op, expiry::SetExpire, keys::ExpireCond, run::Run, string::SetCond};

@@ -146,7 +146,7 @@ pub const FUNCTION_STATS_VERSION: u32 = 17;
 pub const AUTHOR_VERSION: u32 = 17;
 /// The first version in which a message, and all those of a script, can exceed a plain value.
 pub const LARGE_MESSAGE_VERSION: u32 = 17;
-/// The first version in which a node gets no large values that it has: with `GetChanged`, and the answer `Kept`.
+/// The first version with `GetChanged` and the answer `Kept`. Both avoid a second copy of a value.
 pub const ONE_COPY_VERSION: u32 = 17;
 
 /// For the tables of operations and commands, which do not compile with another number.

@@ -133,7 +133,10 @@ pub fn encode_each(ops: &[Op<'_>]) -> Result<Bytes, CodecError> {
 }
 
 /// As [`encode_each`], for so many operations that are checked already. It needs no memory for a list of them.
-pub fn encode_checked<'a>(count: usize, ops: impl Iterator<Item = Op<'a>>) -> Bytes {
+///
+/// # Panics
+/// If `count` is wrong.
+pub fn encode_trusted<'a>(count: usize, ops: impl Iterator<Item = Op<'a>>) -> Bytes {
     let mut out = Vec::with_capacity(4 + count * OP_OVERHEAD);
     put_varint(&mut out, count as u64);
     assert_eq!(ops.inspect(|op| op.encode(&mut out)).count(), count);

@@ -12,7 +12,7 @@ use xxhash_rust::xxh3::{Xxh3Default, xxh3_128};
 
 /// Longest text of a float, as in Redis.
 const MAX_FLOAT_TEXT: usize = 5 * 1024;
-/// For the work of a digest.
+/// Hashing or comparing so many bytes is one unit of work.
 pub(super) const HASHED_BYTES_PER_UNIT: usize = 64;
 
 #[inline]
@@ -55,7 +55,7 @@ pub struct GetChanged<'a> {
 
 impl<'a> GetChanged<'a> {
     /// For a reader that has this value.
-    pub fn since(key: KeyRef<'a>, value: &[u8]) -> Self {
+    pub fn unless_equal(key: KeyRef<'a>, value: &[u8]) -> Self {
         GetChanged { key, digest: xxh3_128(value) }
     }
 

@@ -6,7 +6,7 @@
 //!   caller <-- oneshot <-- slab of waiting callers <-- Outbox of the lane <-- driver
 //! ```
 
-use super::window::Place;
+use super::window::Permit;
 use crate::driver::client::{Client, OpenConn, Stopped};
 use crema_core::MonoTime;
 use crema_shard::{ClientRequest, ClientResult, ConnId, Refusal, Token};
@@ -40,7 +40,7 @@ pub(crate) struct Waiting {
     pub(crate) answer: oneshot::Sender<ClientResult>,
     pub(crate) deadline: MonoTime,
     /// Released when the driver has answered, even if the caller was cancelled.
-    pub(crate) place: Place,
+    pub(crate) permit: Permit,
 }
 
 /// Removes a request if its caller is cancelled before the driver has the request.
@@ -108,7 +108,7 @@ impl Lane {
         &self,
         client: &Client,
         mut request: ClientRequest,
-        place: Place,
+        permit: Permit,
     ) -> Option<ClientResult> {
         let (answer, answered) = oneshot::channel();
         let (request, token) = {
@@ -116,7 +116,7 @@ impl Lane {
             if state.closed {
                 return Some(ClientResult::NotApplied(Refusal::ShuttingDown));
             }
-            let token = state.waiting.insert(Waiting { answer, deadline: request.deadline, place });
+            let token = state.waiting.insert(Waiting { answer, deadline: request.deadline, permit });
             request.token = token;
             if state.waiting.len > MAX_DIRECT_REQUESTS {
                 state.queue.push(request);
@@ -197,7 +197,7 @@ pub(crate) struct Slab {
 
 impl Slab {
     pub(crate) fn insert(&mut self, waiting: Waiting) -> Token {
-        self.bytes += waiting.place.bytes;
+        self.bytes += waiting.permit.bytes;
         let index = self.free.pop().unwrap_or_else(|| {
             self.entries.push((0, None));
             // The window allows far fewer.
@@ -217,7 +217,7 @@ impl Slab {
         entry.0 = (entry.0 + 1) & (u32::MAX >> 1);
         self.free.push(index);
         self.len -= 1;
-        self.bytes -= waiting.place.bytes;
+        self.bytes -= waiting.permit.bytes;
         Some(waiting)
     }
 

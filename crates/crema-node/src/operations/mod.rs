@@ -23,7 +23,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 use tokio::sync::Notify;
-use window::{Place, Window};
+use window::{Permit, Window};
 
 pub(crate) const VIEW_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
@@ -250,7 +250,7 @@ impl CacheClient {
         self.wait_for_shards(until).await?;
         check_version(shared.client.view().cluster_version, "this operation", needs_version)
             .map_err(|refused| CacheError::Invalid(refused.to_string()))?;
-        let place = shared.window.enter(ops.len(), write, until).await?;
+        let permit = shared.window.enter(ops.len(), write, until).await?;
         let lane = &shared.lanes[shared.next.fetch_add(1, Ordering::Relaxed) % shared.lanes.len()];
         let is_blocking = matches!(target, Target::Slot(_)) && Block::of_request(&ops).is_some();
         let (conn, token) = (lane.conn, Token(0));
@@ -269,13 +269,13 @@ impl CacheClient {
         };
         if is_blocking {
             // The host limits waiting commands. They must not use up the window of the others.
-            drop(place);
+            drop(permit);
             return Box::pin(self.execute_blocking(request)).await.map_err(|Stopped| CacheError::Stopped);
         }
         // Later requests of a connection wait for a large write.
         let result = match Uploaded::is_needed(&request.ops, write) {
-            true => Box::pin(self.execute_alone(request, place)).await,
-            false => lane.execute(&shared.client, request, place).await,
+            true => Box::pin(self.execute_alone(request, permit)).await,
+            false => lane.execute(&shared.client, request, permit).await,
         };
         match result.ok_or(if write { CacheError::OutcomeUnknown } else { CacheError::Stopped })? {
             ClientResult::Reply(reply) => Ok(ClientResult::Reply(reply.unpacked())),
@@ -284,7 +284,7 @@ impl CacheClient {
     }
 
     /// On a lane of its own. `None` if the driver stopped before it answered.
-    async fn execute_alone(&self, request: ClientRequest, place: Place) -> Option<ClientResult> {
+    async fn execute_alone(&self, request: ClientRequest, permit: Permit) -> Option<ClientResult> {
         struct Closing(Arc<Lane>);
         impl Drop for Closing {
             fn drop(&mut self) {
@@ -294,7 +294,7 @@ impl CacheClient {
         let Ok(lane) = Lane::open(&self.shared.client, &Arc::default()).await.map(Closing) else {
             return Some(ClientResult::NotApplied(Refusal::ShuttingDown));
         };
-        lane.0.execute(&self.shared.client, ClientRequest { conn: lane.0.conn, ..request }, place).await
+        lane.0.execute(&self.shared.client, ClientRequest { conn: lane.0.conn, ..request }, permit).await
     }
 
     /// Executes a read that waits at the leader.
@@ -303,7 +303,7 @@ impl CacheClient {
         let _in_flight = self.begin()?;
         let OwnedRequest { target, level, ops, .. } = self.request_for(&[op])?;
         // Limited by the number of watches.
-        let place = Place::default();
+        let permit = Permit::default();
         let (conn, deadline) = (shared.waiting.conn, self.mono().after(WAITING_DEADLINE));
         let request = ClientRequest {
             conn,
@@ -318,7 +318,7 @@ impl CacheClient {
             is_ordered: false,
             follows: None,
         };
-        reply_of(shared.waiting.execute(&shared.client, request, place).await.ok_or(CacheError::Stopped)?, false)
+        reply_of(shared.waiting.execute(&shared.client, request, permit).await.ok_or(CacheError::Stopped)?, false)
     }
 
     pub(crate) fn view(&self) -> Arc<crema_shard::RoutingView> {

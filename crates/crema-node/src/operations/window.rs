@@ -9,8 +9,8 @@ use crema_shard::memory::plan;
 use std::sync::Arc;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// The window has so many equal parts, whatever its size.
-pub(crate) const PARTS: u64 = 64 * 1024;
+/// The window has so many equal units, whatever its size.
+pub(crate) const UNITS: u64 = 64 * 1024;
 /// For the state of an operation, and for the value of a read.
 const OPERATION_BYTES: u64 = 512;
 const VALUE_BYTES: u64 = 3 * 1024;
@@ -23,14 +23,14 @@ pub(crate) struct Window {
 
 /// The share of one operation. Dropping it lets the next one in.
 #[derive(Debug, Default)]
-pub(crate) struct Place {
+pub(crate) struct Permit {
     pub(super) bytes: u64,
-    _parts: Option<OwnedSemaphorePermit>,
+    _units: Option<OwnedSemaphorePermit>,
 }
 
 impl Window {
     pub(super) fn new(ledger: Arc<Ledger>) -> Window {
-        Window { ledger, free: Arc::new(Semaphore::new(PARTS as usize)) }
+        Window { ledger, free: Arc::new(Semaphore::new(UNITS as usize)) }
     }
 
     pub(super) async fn enter(
@@ -38,15 +38,15 @@ impl Window {
         request_bytes: usize,
         is_write: bool,
         until: tokio::time::Instant,
-    ) -> Result<Place> {
+    ) -> Result<Permit> {
         let bytes = request_bytes as u64 + OPERATION_BYTES + if is_write { 0 } else { VALUE_BYTES };
         // Others pass beside a large request.
-        let count = (bytes * PARTS).div_ceil(plan::window_bytes(self.ledger.limit())).min(PARTS / 4) as u32;
+        let count = (bytes * UNITS).div_ceil(plan::embedded_window_bytes(self.ledger.limit())).min(UNITS / 4) as u32;
         // The common case needs no timer.
-        let parts = match self.free.clone().try_acquire_many_owned(count) {
-            Ok(parts) => parts,
+        let units = match self.free.clone().try_acquire_many_owned(count) {
+            Ok(units) => units,
             Err(_) => match tokio::time::timeout_at(until, self.free.clone().acquire_many_owned(count)).await {
-                Ok(Ok(parts)) => parts,
+                Ok(Ok(units)) => units,
                 _ => {
                     return Err(CacheError::NotApplied {
                         reason: "this node was too busy with other operations".to_owned(),
@@ -54,6 +54,6 @@ impl Window {
                 }
             },
         };
-        Ok(Place { bytes, _parts: Some(parts) })
+        Ok(Permit { bytes, _units: Some(units) })
     }
 }

@@ -20,17 +20,17 @@ use std::time::Duration;
 const LEAST_CHUNKS: usize = 64;
 /// The leader's next heartbeat reports the commit within this time.
 const BEGINS_WITHIN: Duration = Duration::from_millis(250);
-/// Bytes per second. A replica that builds the reply more slowly counts as lagging.
-const SLOWEST: f64 = 8e6;
+/// A replica that builds the reply more slowly counts as lagging.
+const MIN_BYTES_PER_SECOND: f64 = 8e6;
 
 /// For a leader: what it can send in place of this answer.
-pub(crate) fn short_form(cx: &Context, shard: ShardId, ticket: Ticket, answer: &Answer) -> Option<Answer> {
+pub(crate) fn kept_answer(cx: &Context, shard: ShardId, ticket: Ticket, answer: &Answer) -> Option<Answer> {
     let Answer::Outcome(Outcome::Reply(reply)) = answer else { return None };
     let has_replica = cx.state.as_ref()?.replicas(shard).iter().any(|replica| replica.node == ticket.origin);
-    let is_huge = reply.size() > LEAST_CHUNKS * request_limits().chunk_bytes;
+    let is_above_threshold = reply.size() > LEAST_CHUNKS * request_limits().chunk_bytes;
     // The leader adds the numbers of subscribers to the replies of a run.
     let is_as_kept = !matches!(reply, Reply::Run(_));
-    (is_huge && is_as_kept && has_replica && takes_kept_reply(ticket.id) && cx.has_version(ONE_COPY_VERSION))
+    (is_above_threshold && is_as_kept && has_replica && takes_kept_reply(ticket.id) && cx.has_version(ONE_COPY_VERSION))
         .then(|| Answer::Kept(reply.size() as u64))
 }
 
@@ -49,7 +49,7 @@ struct Awaited {
 
 impl KeptReplies {
     /// Takes [`Answer::Kept`].
-    pub(super) fn expect(&mut self, shard: ShardId, id: u64, bytes: u64, now: MonoTime) {
+    pub(super) fn wait_for(&mut self, shard: ShardId, id: u64, bytes: u64, now: MonoTime) {
         if takes_kept_reply(id) && !self.0.iter().any(|other| other.shard == shard && is_same_request(other.id, id)) {
             self.0.push(Awaited { shard, id, bytes, since: now, applying_at: now });
         }
@@ -88,6 +88,6 @@ impl KeptReplies {
 impl Awaited {
     fn is_overdue(&self, now: MonoTime) -> bool {
         now.since(self.applying_at) > BEGINS_WITHIN
-            || now.since(self.since) > BEGINS_WITHIN + Duration::from_secs_f64(self.bytes as f64 / SLOWEST)
+            || now.since(self.since) > BEGINS_WITHIN + Duration::from_secs_f64(self.bytes as f64 / MIN_BYTES_PER_SECOND)
     }
 }

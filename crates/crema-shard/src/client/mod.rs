@@ -374,7 +374,7 @@ impl Clients {
         answer: Answer,
     ) -> Option<(Option<NodeId>, Term)> {
         if let Answer::Kept(bytes) = answer {
-            self.kept_replies.expect(shard, id, bytes, now.mono);
+            self.kept_replies.wait_for(shard, id, bytes, now.mono);
             return None;
         }
         if id & KIND_INDEX != KIND_INDEX {

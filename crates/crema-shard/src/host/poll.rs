@@ -179,13 +179,13 @@ impl Host {
         let size = answer.size();
         let is_bulky = size > MAX_FRAME_BYTES / 4 * 3
             || request_limits().is_large(size) && self.cx.allows_large() && !is_short_read(ticket.id);
-        let short_form = is_bulky.then(|| kept_replies::short_form(&self.cx, shard, ticket, &answer)).flatten();
+        let kept_answer = is_bulky.then(|| kept_replies::kept_answer(&self.cx, shard, ticket, &answer)).flatten();
         if ticket.origin == self.cx.config.node {
             if ticket.process == self.cx.config.process() {
                 self.take_answer(now, ticket.origin, shard, ticket.id, answer);
             }
         } else if let Some(link) = self.cx.links.link_to_process(ticket.origin, ticket.process) {
-            if let Some(answer) = short_form {
+            if let Some(answer) = kept_answer {
                 link.push(Message::Answer { shard, id: ticket.id, answer });
                 return;
             }

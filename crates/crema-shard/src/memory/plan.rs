@@ -80,8 +80,8 @@ pub fn request_bytes(pool: u64) -> usize {
     (pool / 3).clamp(PLAIN_REQUEST_BYTES as u64, MAX_REQUEST_BYTES as u64) as usize
 }
 
-/// What an embedding program has in flight. Like any client, it leaves half of the pool. More than 64 MiB would only wait.
-pub fn window_bytes(pool: u64) -> u64 {
+/// What an embedding program has in flight: half of the pool, from 3 to 64 MiB.
+pub fn embedded_window_bytes(pool: u64) -> u64 {
     (pool / 2).clamp(LEAST_POOL_BYTES, 64 << 20)
 }
 

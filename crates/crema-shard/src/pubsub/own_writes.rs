@@ -18,8 +18,8 @@ pub(crate) type ClientOf<'a> = &'a dyn Fn(ShardId, Author) -> Option<ConnId>;
 pub(super) struct OwnWrites {
     clients: BTreeSet<ConnId>,
     /// A participant reports a change when it prepares, and again when it finishes, which can be after the answer.
-    /// The newer ones come first.
-    prepared: [BTreeMap<Author, ConnId>; 2],
+    /// A waiter can be in such a transaction, too. The newer ones come first.
+    recent: [BTreeMap<Author, ConnId>; 2],
 }
 
 impl OwnWrites {
@@ -32,20 +32,20 @@ impl OwnWrites {
 
     /// A re-created shard can use the ids of its sessions again.
     pub(super) fn forget(&mut self) {
-        self.prepared = Default::default();
+        self.recent = Default::default();
     }
 
     /// The client that must not learn of a change in this shard.
     pub(super) fn hidden_from(&mut self, shard: ShardId, author: Author, client_of: ClientOf<'_>) -> Option<ConnId> {
         self.clients.first()?;
-        let known = || self.prepared.iter().find_map(|writes| writes.get(&author).copied());
+        let known = || self.recent.iter().find_map(|writes| writes.get(&author).copied());
         let conn = client_of(shard, author).or_else(known);
         let conn = conn.filter(|conn| self.clients.contains(conn))?;
         if !matches!(author, Author::Write { coordinator: None, .. }) {
-            if self.prepared[0].len() >= REMEMBERED {
-                self.prepared[1] = std::mem::take(&mut self.prepared[0]);
+            if self.recent[0].len() >= REMEMBERED {
+                self.recent[1] = std::mem::take(&mut self.recent[0]);
             }
-            self.prepared[0].insert(author, conn);
+            self.recent[0].insert(author, conn);
         }
         Some(conn)
     }

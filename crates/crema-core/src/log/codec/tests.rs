@@ -54,7 +54,7 @@ fn all_ops() -> Vec<Op<'static>> {
         Op::Persist(Persist { key }),
         Op::Pttl(Pttl { key }),
         Op::Type(Type { key }),
-        Op::GetChanged(crate::operation::string::GetChanged::since(key, b"v")),
+        Op::GetChanged(crate::operation::string::GetChanged::unless_equal(key, b"v")),
         Op::IdleTime(crate::operation::inspect::IdleTime { key }),
         Op::Touch(crate::operation::inspect::Touch { key }),
         Op::DbSize(DbSize { db: 3 }),

@@ -305,6 +305,7 @@ impl Flow {
             }
             // The answer of an earlier copy is lost.
             Answer::Outcome(Outcome::Unknown) => self.finish_write(position, None),
+            // Our replica lacks the reply. Ask the leader for all of it.
             Answer::Kept(_) if position.is_some_and(|at| self.window[at].seq > self.whole_replies_until) => {
                 self.whole_replies_until = self.numbered;
                 self.rewind_writes();

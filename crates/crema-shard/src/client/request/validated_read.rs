@@ -15,7 +15,7 @@ use crema_core::mutant::{Mutant, planted};
 use crema_core::operation::cross_shard::{CrossShard, Version};
 use crema_core::operation::string::{Get, GetChanged};
 use crema_core::version::{LARGE_VERSION, ONE_COPY_VERSION};
-use crema_core::{Op, OpError, OpsRef, Reply, encode_checked};
+use crema_core::{Op, OpError, OpsRef, Reply, encode_trusted};
 
 /// The core thread would need too long for the rounds of more keys.
 pub(super) const MAX_KEYS: usize = 64 * 1024;
@@ -88,7 +88,7 @@ impl ValidatedRead {
                     return Next::Done(values);
                 }
                 self.round = Round::Second { versions, values };
-                Next::Read(encode_checked(self.keys(), self.reads().map(version_of)), self.keys())
+                Next::Read(encode_trusted(self.keys(), self.reads().map(version_of)), self.keys())
             }
             Round::Second { versions, values } => {
                 let is_same = |(before, after): (&Reply, &Reply)| before == after && matches!(after, Reply::Int(_));
@@ -118,7 +118,7 @@ impl ValidatedRead {
     fn read_values(&mut self) -> Next {
         (self.round, self.tries) = (Round::First, self.tries + 1);
         let count = 2 * self.keys();
-        Next::Read(encode_checked(count, self.reads().flat_map(|read| [version_of(read), read])), count)
+        Next::Read(encode_trusted(count, self.reads().flat_map(|read| [version_of(read), read])), count)
     }
 
     fn read_in_job(&mut self, values: Vec<Reply>) -> Next {
@@ -130,14 +130,14 @@ impl ValidatedRead {
             (Op::Get(Get { key }), Reply::Bulk(value)) if value.len() < room => {
                 room -= value.len();
                 known.push(Some(value.clone()));
-                GetChanged::since(key, &value).into()
+                GetChanged::unless_equal(key, &value).into()
             }
             (read, _) => {
                 known.push(None);
                 read
             }
         });
-        let ops = encode_checked(self.keys(), reads);
+        let ops = encode_trusted(self.keys(), reads);
         self.round = Round::Job(known);
         Next::Job(CrossShard::of(&ops).request().expect("its plan has checked the size"))
     }

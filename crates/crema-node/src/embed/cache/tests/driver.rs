@@ -21,7 +21,7 @@ async fn thousands_of_callers_get_their_own_answers() {
         end.unwrap();
     }
     assert!(cache.shared.lanes.iter().all(|l| l.lock().waiting.len == 0), "no caller is waiting");
-    assert_eq!(cache.shared.window.free.available_permits() as u64, PARTS);
+    assert_eq!(cache.shared.window.free.available_permits() as u64, UNITS);
     drop(cache);
     let batches = tokio::task::spawn_blocking(move || driver.join().unwrap()).await.unwrap();
     assert!(batches <= 20_000);
@@ -302,7 +302,7 @@ fn a_late_answer_does_not_reach_another_caller() {
     let mut slab = Slab::default();
     let insert = |slab: &mut Slab, deadline| {
         let (answer, answered) = oneshot::channel();
-        (slab.insert(Waiting { answer, deadline: MonoTime(deadline), place: Place::default() }), answered)
+        (slab.insert(Waiting { answer, deadline: MonoTime(deadline), permit: Permit::default() }), answered)
     };
     let (first, mut first_answer) = insert(&mut slab, 0);
     let (kept, _kept_answer) = insert(&mut slab, u64::MAX);
