@@ -20,7 +20,7 @@ const CHECK: Duration = Duration::from_millis(2);
 thread_local! {
     static LEDGER: RefCell<Option<Arc<Ledger>>> = const { RefCell::new(None) };
     static IS_READ: Cell<bool> = const { Cell::new(false) };
-    /// The present work has waited in vain.
+    /// It has waited in vain since its last reservation.
     static HAS_GIVEN_UP: Cell<bool> = const { Cell::new(false) };
 }
 
@@ -41,6 +41,7 @@ fn ledger_for(bytes: u64) -> Option<Arc<Ledger>> {
 /// Counts bytes that the worker is about to allocate.
 pub(crate) fn reserve(cost: Cost) -> Option<Work> {
     let ledger = ledger_for(cost.bytes)?;
+    HAS_GIVEN_UP.set(false);
     wait(|| ledger.reserve_work(cost, false)).or_else(|| ledger.reserve_work(cost, true))
 }
 
