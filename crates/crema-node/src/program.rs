@@ -14,7 +14,7 @@ pub(crate) const COMMIT: &str = env!("CREMA_COMMIT");
 /// One for each cluster version from 16 on. Only the last one changes, until its release. A test computes it.
 const FINGERPRINTS: [Fingerprint; 2] = [
     Fingerprint { version: 16, hash: 0x79aa_7f3a_5ae8_001e },
-    Fingerprint { version: 17, hash: 0x1482_7b93_7f5d_0e39 },
+    Fingerprint { version: 17, hash: 0xfbb3_ee38_4c5f_4cfb },
 ];
 
 /// A hash of the golden files of a cluster version.
