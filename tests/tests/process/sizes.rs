@@ -113,6 +113,21 @@ fn a_full_follower_holds_the_large_reply_of_a_transaction_once() {
 }
 
 #[test]
+fn a_coordinator_refuses_a_reply_only_if_it_lacks_the_room_for_both_copies() {
+    within_promise((1, 3), 128, REFUSES, |_, client| {
+        let read = |client: &mut Client, count| {
+            let mget = format!("MGET{}", String::from_iter((0..count).map(|n| format!(" {n:040}"))));
+            for_each(client, 0..1, &["MULTI", "DEL other", &mget, "EXEC"])
+        };
+        for_each(client, 0..2_400, &[&set("", 10_000)]).unwrap();
+        assert_eq!(read(client, 2_400), Ok(()));
+        fill(client, 10_000);
+        assert!(read(client, 3_100).is_err_and(|(_, error)| error.contains("too large")));
+        assert_eq!(read(client, 1_000), Ok(()));
+    });
+}
+
+#[test]
 fn one_command_deletes_all_keys_of_a_full_node() {
     for (shards, command) in [(1, "DEL"), (3, "UNLINK")] {
         within_promise((1, shards), 64, REFUSES, |_, client| {

@@ -386,6 +386,8 @@ impl<'j> Runner<'j> {
             may_overdraw &= write_set.effects_bytes() == effects_bytes || is_script(&first) && write_set.may_overdraw();
             replies[done..].iter().try_for_each(|reply| budget.add_reply(reply.size()))?;
         }
+        let (bytes, most) = (replies.iter().map(Reply::size).sum(), write_set.own_shard().extras.max_reply_bytes());
+        write_set.memory.borrow_mut().count_decided_reply(bytes, most)?;
         self.check_memory(may_overdraw)?;
         Ok(if count == 1 { replies.swap_remove(0) } else { Reply::Array(replies) })
     }
