@@ -162,3 +162,12 @@ macro_rules! hex_id {
 }
 hex_id!(Incarnation);
 hex_id!(ClusterUuid);
+
+/// Names one blocking command. It is never used again.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct WaiterId {
+    /// Identifies the process of the client's node.
+    pub process: u64,
+    /// Counts the blocking commands of this process.
+    pub number: u64,
+}

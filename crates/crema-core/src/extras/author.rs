@@ -1,8 +1,7 @@
 //! Names the command that has changed a key, so that its own client needs no invalidation. See `docs/design/tracking.md`.
 
 use super::session::SessionTag;
-use super::waiters::WaiterId;
-use crate::ids::{Seq, SessionId, ShardId};
+use crate::ids::{Seq, SessionId, ShardId, WaiterId};
 use serde::{Deserialize, Serialize};
 
 /// Only the node of the command knows its client.

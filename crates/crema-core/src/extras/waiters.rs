@@ -6,6 +6,7 @@
 use super::part::{ItemKind, Part, Saved};
 use crate::error::OpError;
 use crate::extras::changes::Position;
+pub use crate::ids::WaiterId;
 use crate::limits::{DATABASES, MAX_JOB_REQUESTS};
 use crate::time::{LogTime, shifted};
 use crate::wire::{put, take};
@@ -30,15 +31,6 @@ const CLAIM_PERIOD_MS: u64 = 250;
 const PLACE_BYTES: usize = 128;
 
 const ITEM: ItemKind = ItemKind { code: 7, cut_off: "a waiter is cut off", malformed: "a waiter is malformed" };
-
-/// Names one blocking command. It is never used again.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct WaiterId {
-    /// Identifies the process of the client's node.
-    pub process: u64,
-    /// Counts the blocking commands of this process.
-    pub number: u64,
-}
 
 /// The leases that a log entry ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
