@@ -223,6 +223,23 @@ fn a_process_that_never_reaches_the_subscriber_causes_a_gap_when_its_node_return
     }
 }
 
+#[test]
+fn a_process_that_the_table_lacks_publishes_nothing_without_a_node() {
+    let (mut s, [sender, receiver]) = (Scenario::new(), [NodeId(1), NodeId(2)]);
+    s.world.isolate(receiver);
+    s.world.kill(sender);
+    s.world.start(sender);
+    s.run(3_000);
+    let conn = s.world.connect();
+    let asked = publish(&mut s, sender, conn, "one");
+    let result = s.answer(asked, 6_000);
+    assert!(matches!(result, Some(ClientResult::NotApplied(crema_shard::Refusal::Busy(_)))), "{result:?}");
+    s.world.heal_cuts();
+    s.run(3_000);
+    let asked = publish(&mut s, sender, conn, "two");
+    assert!(replied(&s.answer(asked, 6_000)));
+}
+
 fn list_channels(s: &mut Scenario, node: NodeId) -> Reply {
     let conn = s.world.connect();
     let token = s.world.pubsub(node, conn, &NodeRequest::List { kind: Kind::Channel, pattern: None }, PATIENCE);
