@@ -125,7 +125,7 @@ pub const HUNTS: [Hunt; 79] = [
     Hunt { load: Load::Pipelines, ..hunt(Mutant::PushAfterFailure, "push-after-failure", 40) },
     Hunt {
         load: Load::Pipelines,
-        faults: "pause,kill",
+        faults: "pause,partition",
         always: true,
         ..hunt(Mutant::WriteAfterDrop, "write-after-drop", 20)
     },
