@@ -284,7 +284,7 @@ impl CacheClient {
     }
 
     /// On a lane of its own. `None` if the driver stopped before it answered.
-    async fn execute_alone(&self, request: ClientRequest, permit: Permit) -> Option<ClientResult> {
+    async fn execute_alone(&self, request: ClientRequest, mut permit: Permit) -> Option<ClientResult> {
         struct Closing(Arc<Lane>);
         impl Drop for Closing {
             fn drop(&mut self) {
@@ -294,6 +294,9 @@ impl CacheClient {
         let Ok(lane) = Lane::open(&self.shared.client, &Arc::default()).await.map(Closing) else {
             return Some(ClientResult::NotApplied(Refusal::ShuttingDown));
         };
+        // The lane would count these bytes only when its task wakes, up to a second later.
+        let account = self.shared.client.memory().open();
+        account.set_held(std::mem::take(&mut permit.bytes));
         lane.0.execute(&self.shared.client, ClientRequest { conn: lane.0.conn, ..request }, permit).await
     }
 
