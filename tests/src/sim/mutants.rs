@@ -260,8 +260,10 @@ pub const HUNTS: [Hunt; 79] = [
 ];
 
 /// Random faults seldom meet these. A scenario or a schedule finds each.
-pub const IN_SCENARIOS: [Mutant; 62] = [
+pub const IN_SCENARIOS: [Mutant; 64] = [
     Mutant::SilentMessageLoss,
+    Mutant::PartitionHidesMessages,
+    Mutant::OldMessagesForNewSubscriber,
     Mutant::StarvedRequest,
     Mutant::LeakedReservation,
     Mutant::SenderGoesOnSilently,

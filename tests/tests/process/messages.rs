@@ -12,9 +12,9 @@ const SIZES: [u64; 5] = [100, 16 << 10, 30 << 10, 64 << 10, 300 << 10];
 const COUNT: &str = "local n = redis.call('INCR', KEYS[1]) redis.call('PUBLISH', 'news', n .. ':') return n";
 
 /// Reads until the message `end`. Returns the number of each message, and whether the connection is still open.
-fn subscribe(cluster: &Cluster, node: u64, channel: &str) -> JoinHandle<(Vec<i64>, bool)> {
+fn subscribe(cluster: &Cluster, node: u64) -> JoinHandle<(Vec<i64>, bool)> {
     let (mut subscriber, mut numbers) = (client(cluster, node), Vec::new());
-    subscriber.words(&["SUBSCRIBE", channel]).unwrap();
+    subscriber.call("SUBSCRIBE news").unwrap();
     std::thread::spawn(move || {
         loop {
             let text = match subscriber.read() {
@@ -39,11 +39,11 @@ fn call_all(client: &mut Client, commands: &[Vec<String>]) -> Vec<Value> {
 }
 
 /// Returns the number of its messages.
-fn publish_burst(publisher: &mut Client, channel: &str, rng: &mut Rng, sent: i64) -> i64 {
+fn publish_burst(publisher: &mut Client, rng: &mut Rng, sent: i64) -> i64 {
     let (count, most) = (*rng.pick(&[1, 5, 51]), *rng.pick(&SIZES));
     let least = *rng.pick(&[0, most]);
     let message = |number| format!("{number}:{}", "x".repeat(rng.range(least, most) as usize));
-    let burst = (sent..sent + count).map(message).map(|text| vec!["PUBLISH".to_owned(), channel.to_owned(), text]);
+    let burst = (sent..sent + count).map(message).map(|text| vec!["PUBLISH".to_owned(), "news".to_owned(), text]);
     call_all(publisher, &Vec::from_iter(burst)).iter().for_each(|reply| assert!(matches!(reply, Value::Int(_))));
     count
 }
@@ -52,10 +52,10 @@ fn publish_burst(publisher: &mut Client, channel: &str, rng: &mut Rng, sent: i64
 fn bursts_of_any_size_reach_the_subscribers_of_all_nodes() {
     let _turn = turn().unwrap();
     let cluster = Cluster::ready_keeping(Keeps::Memory, 3, 1, &[NO_DEADLINE]).unwrap();
-    let (subscribers, mut rng, mut sent) = ([2, 3].map(|node| subscribe(&cluster, node, "news")), Rng::new(1), 0);
+    let (subscribers, mut rng, mut sent) = ([2, 3].map(|node| subscribe(&cluster, node)), Rng::new(1), 0);
     let mut publisher = client(&cluster, 1);
     for _ in 0..40 {
-        sent += publish_burst(&mut publisher, "news", &mut rng, sent);
+        sent += publish_burst(&mut publisher, &mut rng, sent);
     }
     publisher.call("PUBLISH news end").unwrap();
     for subscriber in subscribers {
@@ -72,7 +72,7 @@ fn the_messages_of_a_killed_leader_arrive_or_their_subscribers_are_disconnected(
     for _ in 0..3 {
         let leader = cluster.node_with_most_leaders().unwrap();
         let [gateway, other] = [leader % 3 + 1, (leader + 1) % 3 + 1];
-        let (subscriber, mut writer) = (subscribe(&cluster, other, "news"), client(&cluster, gateway));
+        let (subscriber, mut writer) = (subscribe(&cluster, other), client(&cluster, gateway));
         let (script, (under_way, has_begun)) = (script.clone(), std::sync::mpsc::channel());
         let writes = std::thread::spawn(move || {
             let rounds = (0..100).inspect(|round| _ = under_way.send(*round));
@@ -97,15 +97,13 @@ fn bursts_under_pauses_and_kills_arrive_or_their_subscribers_are_disconnected() 
     let mut cluster = Cluster::ready_keeping(Keeps::Memory, 3, 1, &[NO_DEADLINE]).unwrap();
     let mut rng = Rng::new(3);
     for (paused, kills_sender) in [(2, false), (3, false), (3, true), (2, true)] {
-        // A node that has paused can still deliver messages of the last round.
-        let channel = format!("news:{paused}:{kills_sender}");
-        let (subscriber, mut publisher, mut sent) = (subscribe(&cluster, 2, &channel), client(&cluster, 1), 0);
+        let (subscriber, mut publisher, mut sent) = (subscribe(&cluster, 2), client(&cluster, 1), 0);
         let pause_at = rng.below(5);
         for burst in 0..6 {
             if burst == pause_at {
                 cluster.process(paused).signal(super::Signal::STOP).unwrap();
             }
-            sent += publish_burst(&mut publisher, &channel, &mut rng, sent);
+            sent += publish_burst(&mut publisher, &mut rng, sent);
         }
         if kills_sender {
             cluster.kill(1).unwrap();
@@ -113,7 +111,7 @@ fn bursts_under_pauses_and_kills_arrive_or_their_subscribers_are_disconnected() 
         }
         cluster.process(paused).signal(super::Signal::CONT).unwrap();
         cluster.wait_ready(super::REPLY).unwrap();
-        client(&cluster, 1).words(&["PUBLISH", &channel, "end"]).unwrap();
+        client(&cluster, 1).call("PUBLISH news end").unwrap();
         let (numbers, is_open) = subscriber.join().unwrap();
         let count = if is_open { sent } else { numbers.len() as i64 };
         assert_eq!(numbers, Vec::from_iter(0..count), "node {paused} paused, sender killed: {kills_sender}");

@@ -96,6 +96,10 @@ pub enum Mutant {
     DropHaltsNothing,
     /// A new leader does not report the messages that the last one has not delivered.
     SilentMessageLoss,
+    /// Nodes that are cut off go on publishing, and the others report no further gap.
+    PartitionHidesMessages,
+    /// A node that has lagged gives its backlog to new subscribers.
+    OldMessagesForNewSubscriber,
     /// A client with further replies keeps its turn for memory.
     StarvedRequest,
     /// A dropped reservation keeps its bytes of the pool.
@@ -292,7 +296,7 @@ pub enum Mutant {
 
 impl Mutant {
     /// All faults.
-    pub const ALL: [Mutant; 141] = [
+    pub const ALL: [Mutant; 143] = [
         Mutant::AckBeforeApply,
         Mutant::ReusedReadContext,
         Mutant::PersistAfterSend,
@@ -338,6 +342,8 @@ impl Mutant {
         Mutant::WriteAfterDrop,
         Mutant::DropHaltsNothing,
         Mutant::SilentMessageLoss,
+        Mutant::PartitionHidesMessages,
+        Mutant::OldMessagesForNewSubscriber,
         Mutant::StarvedRequest,
         Mutant::LeakedReservation,
         Mutant::SenderGoesOnSilently,

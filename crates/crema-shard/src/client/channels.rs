@@ -6,7 +6,9 @@ use crate::input::ConnId;
 use crate::links::Heard;
 use crate::links::link::Room;
 use crate::message::{Answer, Control, Kind, NO_SHARD, NodeRequest, Offer, Ticket};
+use crate::pubsub::backlog::{Backlog, Lag};
 use crate::pubsub::inbox::Inbox;
+use crate::pubsub::partition::{Partition, can_serve};
 use crate::pubsub::sender::{Publisher, REPORT_TIME, Receiver, SILENT_AFTER, Sender};
 use crate::pubsub::silence::Silence;
 use crate::pubsub::succession::Succession;
@@ -14,7 +16,7 @@ use crate::pubsub::{MAX_DELIVERIES_PER_POLL, PubSub};
 use bytes::Bytes;
 use crema_core::mutant::{Mutant, planted};
 use crema_core::version::LOST_MESSAGE_VERSION;
-use crema_core::{NodeId, Now, Outcome, Reply};
+use crema_core::{MonoTime, NodeId, Now, Outcome, Reply};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// The messages on their way from and to this node.
@@ -24,7 +26,10 @@ pub(super) struct Channels {
     inbox: Inbox,
     silence: Silence,
     succession: Succession,
-    /// They wait until the sender has room, and this process [is known](is_known_to_all).
+    partition: Partition,
+    backlog: Backlog,
+    /// They wait until the sender has room, and this process [is known](is_known_to_all). Those of clients also wait while
+    /// it [is cut off](is_cut_off).
     waiting: VecDeque<(Publisher, Bytes)>,
 }
 
@@ -32,6 +37,23 @@ impl Channels {
     /// Takes an encoded [`NodeRequest::Publish`].
     pub(super) fn publish(&mut self, publisher: Publisher, request: Bytes) {
         self.waiting.push_back((publisher, request));
+    }
+
+    fn lag(&self, now: MonoTime) -> Lag {
+        match () {
+            () if planted(Mutant::OldMessagesForNewSubscriber) => Lag::None,
+            () if self.backlog.catches_up() && self.inbox.is_overdue(now) => Lag::CatchesUp,
+            () => self.silence.lag(|_| true, now),
+        }
+    }
+
+    /// Returns whether the client may subscribe now.
+    pub(super) fn admit_subscriber(&mut self, conn: ConnId, now: Now) -> bool {
+        self.backlog.admit(conn, self.lag(now.mono), now)
+    }
+
+    pub(super) fn holds_subscribers(&mut self, now: MonoTime) -> bool {
+        self.backlog.follow(self.lag(now), now)
     }
 
     fn offer(&mut self, cx: &Context, pubsub: &mut PubSub, publisher: Publisher, request: &[u8], now: Now) {
@@ -89,13 +111,17 @@ impl Channels {
     pub(super) fn deliver(&mut self, cx: &mut Context, pubsub: &PubSub, now: Now) {
         while cx.out.deliveries.len() < MAX_DELIVERIES_PER_POLL {
             let Some(due) = self.inbox.next(|shard| cx.router.claim(shard).term, now.mono) else { return };
-            let Ok(NodeRequest::Offer(Offer { kind, channel, payload, .. })) = NodeRequest::decode(&due.request) else {
+            let Ok(NodeRequest::Offer(Offer { kind, channel, payload, sent, .. })) = NodeRequest::decode(&due.request)
+            else {
                 continue;
             };
-            let mut subscribers = 0;
+            let (mut subscribers, first) = (0, cx.out.deliveries.len());
             match due.is_missed {
                 true => pubsub.report_loss(Some((kind, channel)), &mut cx.out.deliveries),
                 false => subscribers = pubsub.deliver(kind, channel, payload, &mut cx.out.deliveries),
+            }
+            if self.backlog.catches_up() || self.silence.lag(|node| node == due.sender, now.mono) != Lag::None {
+                self.backlog.disconnect_newer(sent, &mut cx.out.deliveries[first..]);
             }
             self.inbox
                 .delivered(&due, subscribers)
@@ -117,14 +143,17 @@ impl Channels {
             self.publish(Publisher::Leader(message), request);
         }
         let may_offer = !self.waiting.is_empty() && is_known_to_all(cx);
+        let only_logged = may_offer && is_cut_off(cx);
+        let may_leave = |(publisher, _): &(Publisher, Bytes)| !only_logged || matches!(publisher, Publisher::Leader(_));
         while may_offer
             && !self.sender.is_full()
-            && let Some((publisher, request)) = self.waiting.pop_front()
+            && let Some((publisher, request)) =
+                self.waiting.iter().position(may_leave).and_then(|i| self.waiting.remove(i))
         {
             self.offer(cx, pubsub, publisher, &request, now);
         }
         self.sender.poll(cx.config.node, rooms, now, &mut cx.requests);
-        cx.out.has_more |= may_offer && !self.waiting.is_empty() && !self.sender.is_full();
+        cx.out.has_more |= may_offer && self.waiting.iter().any(may_leave) && !self.sender.is_full();
         for (publisher, subscribers) in self.sender.take_finished(|node| needs_report(cx, node, now), now.mono) {
             match publisher {
                 Publisher::Client(conn, token, _) => {
@@ -184,7 +213,10 @@ impl Channels {
             others.iter().for_each(|other| cx.links.watch(other.node, now.mono));
         }
         let mut has_gap = self.silence.tick(&others, now.mono);
+        self.backlog.follow(self.lag(now.mono), now.mono);
         if let Some(state) = &cx.state {
+            has_gap |= self.partition.tick(state, |node| cx.links.is_live(node), now.mono)
+                && !planted(Mutant::PartitionHidesMessages);
             self.succession.retain(|node| state.nodes.contains_key(&node));
             for (&node, record) in state.nodes.iter().filter(|(node, _)| **node != cx.config.node) {
                 let reached = cx.links.peer(node).map(|peer| peer.process);
@@ -206,6 +238,7 @@ impl Channels {
     /// The messages of the connection still reach their subscribers.
     pub(super) fn connection_closed(&mut self, conn: ConnId) {
         self.sender.connection_closed(conn);
+        self.backlog.connection_closed(conn);
         for (publisher, _) in &mut self.waiting {
             if let Publisher::Client(of, _, deadline) = *publisher
                 && of == conn
@@ -230,6 +263,13 @@ fn is_known_to_all(cx: &Context) -> bool {
     let was_heard = |node: NodeId| node == cx.config.node || !cx.links.heard(node).is_empty();
     state.nodes.get(&cx.config.node).is_some_and(|record| record.incarnation == cx.config.incarnation)
         || state.nodes.iter().all(|(node, record)| record.declined || was_heard(*node))
+}
+
+/// Whether it misses a node that does not expect messages from this side of the partition.
+fn is_cut_off(cx: &Context) -> bool {
+    let is_live = |node| cx.links.is_live(node);
+    let Some(state) = cx.state.as_ref().filter(|_| !planted(Mutant::PartitionHidesMessages)) else { return false };
+    !can_serve(state, is_live) && state.nodes.iter().any(|(node, record)| !record.draining && !is_live(*node))
 }
 
 fn reports_lags(cx: &Context) -> bool {

@@ -66,7 +66,10 @@ impl Messages {
 
     pub(super) fn take_delayed(&mut self, cx: &mut Context, gateway: &Gateway, now: Now) {
         self.channels.deliver(cx, &self.pubsub, now);
-        while let Some(request) = self.pubsub.next_subscription() {
+        while !self.pubsub.waiting_subscriptions.is_empty()
+            && !self.channels.holds_subscribers(now.mono)
+            && let Some(request) = self.pubsub.next_subscription()
+        {
             self.submit(cx, gateway, now, request);
         }
         for (node, step) in self.pubsub.take_steps() {
@@ -106,6 +109,9 @@ impl Messages {
             Ok(NodeRequest::Publish { .. }) if cx.has_version(MESSAGE_ORDER_VERSION) => {
                 let publisher = Publisher::Client(request.conn, request.token, request.deadline);
                 return self.channels.publish(publisher, request.ops);
+            }
+            Ok(NodeRequest::Subscribe { .. }) if !self.channels.admit_subscriber(request.conn, now) => {
+                return self.pubsub.waiting_subscriptions.push_back(request);
             }
             Ok(NodeRequest::AwaitCopies(copies)) => return self.copies.begin(cx, &request, copies, now),
             Ok(NodeRequest::Attend) => return self.agent = Some(request.conn),

@@ -89,7 +89,7 @@ pub(crate) struct Due {
     pub(crate) request: Bytes,
     /// Its subscribers must miss it: it is lost, or later messages of its channel may have been delivered.
     pub(crate) is_missed: bool,
-    sender: NodeId,
+    pub(crate) sender: NodeId,
     /// The subscribers that the sender knows of. `None` for a message without a stamp.
     reported: Option<usize>,
     confirms: Option<Ticket>,
@@ -210,6 +210,14 @@ impl Inbox {
         let has_changed = all.iter().any(|correction| *correction != 0);
         let encoded = || all.iter().flat_map(|correction| (*correction as i32).to_le_bytes()).collect();
         Some((ticket, if has_changed { Reply::Bulk(encoded()) } else { Reply::Ok }))
+    }
+
+    /// Whether a message has long had its place, and still waits for others.
+    pub(crate) fn is_overdue(&self, now: MonoTime) -> bool {
+        self.senders.values().filter_map(|queue| queue.messages.front()).any(|message| match message.state {
+            State::Alone { not_before, .. } | State::Stamped { not_before, .. } => not_before.after(CATCH_UP) <= now,
+            State::Proposed { .. } => false,
+        })
     }
 
     /// Whether requests were lost since the last call. Their channels are unknown.

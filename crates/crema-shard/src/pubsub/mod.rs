@@ -5,7 +5,8 @@
 //! | Part | Job |
 //! |---|---|
 //! | `sender`, `inbox` | Bring messages to the nodes in one order. |
-//! | `silence` | Finds the gaps of senders that have ended. |
+//! | `silence`, `succession`, `partition` | Find the gaps that no sender can report. |
+//! | `backlog` | Keeps old messages from new subscribers. |
 //! | `questions` | Asks several nodes, and combines their answers. Before cluster version 16, a message is such a question. |
 //! | `interests` | Leaves out nodes without subscribers. |
 //! | `key_events` | Reports the changes of keys from the `feed` to `notifications` and `caches`. |
@@ -26,6 +27,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+pub(crate) mod backlog;
 mod caches;
 mod cluster_clients;
 mod feed;
@@ -34,6 +36,7 @@ mod interests;
 mod key_events;
 mod notifications;
 mod own_writes;
+pub(crate) mod partition;
 mod questions;
 mod redirects;
 pub(crate) mod sender;
@@ -67,8 +70,8 @@ pub struct PubSub {
     subscriptions: Subscriptions,
     pub(crate) questions: Questions,
     interests: interests::Interests,
-    /// They wait until no other node uses the list of channels.
-    waiting_subscriptions: VecDeque<ClientRequest>,
+    /// They wait until no other node uses the list of channels, or until this one has read its [`backlog`].
+    pub(crate) waiting_subscriptions: VecDeque<ClientRequest>,
     events: KeyEvents,
     cluster_clients: ClusterClients,
     settings_revision: u64,

@@ -8,8 +8,9 @@
 //!                                                         --another one does, or none-----> a gap
 //! ```
 
+use super::backlog::Lag;
 use super::inbox::PAUSE;
-use super::sender::Receiver;
+use super::sender::{Receiver, SILENT_AFTER};
 use crema_core::{MonoTime, NodeId, Process};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,7 +18,7 @@ use std::time::Duration;
 /// A process that is live for so long has sent the request that shows a gap.
 const CONFIRMS_WITHIN: Duration = Duration::from_secs(1);
 /// A silent process may be gone for ever, so subscribers do not wait longer for it.
-const LONGEST_SILENCE: Duration = Duration::from_secs(10);
+pub(super) const LONGEST_SILENCE: Duration = Duration::from_secs(10);
 
 /// What this node knows of the other processes.
 #[derive(Debug, Default)]
@@ -51,6 +52,19 @@ impl Silence {
         if doubt.process == process {
             (doubt.state, doubt.since) = (State::Back, now);
         }
+    }
+
+    /// The worst lag behind these senders. A sender repeats its warning until this node has all its messages.
+    pub(crate) fn lag(&self, is_sender: impl Fn(NodeId) -> bool, now: MonoTime) -> Lag {
+        if now.since(self.ticked_at) >= PAUSE && self.heard.iter().any(|(node, _)| is_sender(*node)) {
+            return Lag::CatchesUp;
+        }
+        let lag = |doubt: &Doubt| match doubt.state {
+            State::Silent | State::Back if now.since(doubt.since) < SILENT_AFTER => Lag::CatchesUp,
+            State::Silent | State::Reported => Lag::Unknown,
+            State::Back => Lag::None,
+        };
+        self.doubts.iter().filter(|(node, _)| is_sender(**node)).map(|(_, doubt)| lag(doubt)).max().unwrap_or_default()
     }
 
     /// Takes the other nodes. Returns whether the subscribers may have missed messages.

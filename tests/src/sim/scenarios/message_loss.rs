@@ -205,14 +205,16 @@ fn a_process_that_never_reaches_the_subscriber_causes_a_gap_when_its_node_return
         s.world.hear_end(receiver, sender, process);
         s.run(1_000);
         if has_hidden_process {
-            s.world.isolate(sender);
+            s.world.isolate(receiver);
             s.world.start(sender);
             s.run(2_000);
             let conn = s.world.connect();
             let asked = publish(&mut s, sender, conn, "one");
             assert!(replied(&s.answer(asked, 6_000)));
             s.world.kill(sender);
+            s.run(1_000);
             s.world.heal_cuts();
+            s.run(1_500);
         }
         match returns {
             true => s.world.start(sender),
@@ -238,6 +240,45 @@ fn a_process_that_the_table_lacks_publishes_nothing_without_a_node() {
     s.run(3_000);
     let asked = publish(&mut s, sender, conn, "two");
     assert!(replied(&s.answer(asked, 6_000)));
+}
+
+#[test]
+fn a_partition_that_never_heals_hides_no_acknowledged_message() {
+    // Of three nodes, one cannot serve. Of five, two can.
+    for (nodes, cut_off, is_acknowledged) in [(3, 1, false), (5, 2, true)] {
+        finds(Mutant::PartitionHidesMessages, |_| {
+            let mut s = four_shards(nodes, 3);
+            let has_replica = |node: &NodeId| s.world.host(*node).unwrap().replicas().get(COUNTING).is_some();
+            let few = Vec::from_iter(s.world.ids().into_iter().filter(has_replica).take(cut_off));
+            let others = Vec::from_iter(s.world.ids().into_iter().filter(|node| !few.contains(node)));
+            few.iter().for_each(|one| others.iter().for_each(|other| s.world.cut(*one, *other)));
+            s.run(14_000);
+            let (news, conn) = (subscribe(&mut s, others[0], "news"), s.world.connect());
+            let asked = publish(&mut s, few[0], conn, "one");
+            let has_reply = replied(&s.answer(asked, 6_000));
+            s.run(10_500);
+            has_reply == is_acknowledged && received(&mut s, news).contains(&MISSED.to_owned()) == is_acknowledged
+        });
+    }
+}
+
+#[test]
+fn a_new_subscriber_gets_no_message_that_was_acknowledged_before() {
+    let [sender, receiver] = [NodeId(1), NodeId(2)];
+    finds(Mutant::OldMessagesForNewSubscriber, |seed| {
+        let mut s = Scenario::with_options(Options { seed, ..Options::default() }, |_| {});
+        let (old, conn) = (subscribe(&mut s, receiver, "news"), s.world.connect());
+        s.run(500);
+        s.world.pause(receiver);
+        let asked = publish(&mut s, sender, conn, "one");
+        assert!(replied(&s.answer(asked, 2_000)));
+        s.world.resume(receiver);
+        let new = subscribe(&mut s, receiver, "news");
+        publish(&mut s, sender, conn, "two");
+        s.run(2_000);
+        assert_eq!(received(&mut s, old), ["one", "two"]);
+        received(&mut s, new) == ["two"]
+    });
 }
 
 fn list_channels(s: &mut Scenario, node: NodeId) -> Reply {
