@@ -6,12 +6,12 @@
 
 use crate::clock;
 use crate::driver::{Input, Inputs};
-use crate::memory::worker::{self, MemoryStops};
+use crate::memory::worker;
 use crate::net::log_limit::LogLimit;
 use crema_core::MonoTime;
 use crema_core::job::{Answer, Engine, Job, Question, Shards, Stop, StopSignal};
 use crema_shard::JobId;
-use crema_shard::memory::{Cost, Ledger};
+use crema_shard::memory::{Cost, Ledger, WORKER_PATIENCE, Waiter};
 use std::cell::Cell;
 use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -57,7 +57,6 @@ struct Shared {
 
 #[derive(Default)]
 struct State {
-    memory_stops: MemoryStops,
     /// At most one for each shard.
     jobs: VecDeque<(JobId, Job, MonoTime)>,
     threads: usize,
@@ -192,7 +191,7 @@ impl Shared {
             let result = catch_unwind(AssertUnwindSafe(|| job.run(engine.as_mut(), host.clone()))).ok();
             drop(reservation);
             if host.has_lacked_memory.get() == Some(false) && result.as_ref().is_some_and(|done| done.requests > 0) {
-                self.lock().memory_stops.forget(id.shard);
+                self.ledger.end_wait(Waiter::Jobs(id.shard));
             }
             if result.is_none() {
                 tracing::error!(shard = %id.shard, "a script caused a panic and changed nothing: please report this bug");
@@ -248,7 +247,10 @@ impl Shards for HostOfJob {
     fn lacks_memory(&self, scratch_bytes: u64) -> bool {
         let lacks = worker::lacks_room_for_job(scratch_bytes);
         self.has_lacked_memory.set(self.has_lacked_memory.get().max(lacks));
-        lacks == Some(true) && self.shared.lock().memory_stops.allow(self.id.shard, clock::mono().since(self.began))
+        // A job that has run for long goes on, because its script would lack the time to run again.
+        lacks == Some(true)
+            && clock::mono().since(self.began) < WORKER_PATIENCE
+            && self.shared.ledger.may_wait(Waiter::Jobs(self.id.shard), clock::mono())
     }
 
     fn ask(&self, question: Question) -> Option<Answer> {

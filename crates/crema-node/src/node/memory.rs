@@ -5,7 +5,6 @@ use crate::driver::{DriverHandle, Input};
 use crate::memory::{machine, resident};
 use crate::resp::FrontConfig;
 use crema_core::store::Table;
-use crema_shard::cluster::budget::data_limit;
 use crema_shard::limits::WHOLE_SHARE;
 use crema_shard::memory::Pressure;
 use crema_shard::memory::plan::{BURST_BYTES, Plan};
@@ -79,9 +78,7 @@ async fn keep_promise(driver: &DriverHandle, front: &FrontConfig, plan: Plan, mu
         }
         // A smaller share also lowers the limits of transactions. So a node with little data keeps all of it.
         if policy.is_some() && (sent < WHOLE_SHARE || data_bytes > ledger.for_data() / 2) {
-            let part = (data_limit(plan.max_memory) / u64::from(WHOLE_SHARE)).max(1);
-            let least = pressure.least_share() - pressure.least_share() / 4;
-            share = (ledger.for_data() / part).max(least.into()).min(share.into()) as u8;
+            share = pressure.share_within(ledger.for_data());
         }
         if std::mem::replace(&mut sent, share) != share {
             tracing::debug!(share, resident, "the memory share for data has changed, in parts of {WHOLE_SHARE}");

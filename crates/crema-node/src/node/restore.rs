@@ -231,7 +231,7 @@ impl Attempt {
             let bytes = value.parse::<u64>().ok().map(|bytes| if bytes == 0 { machine } else { bytes });
             if bytes.is_some_and(|bytes| {
                 bytes <= machine
-                    && self.check_room(content.bytes, crema_shard::cluster::budget::data_limit(bytes), evicts).is_ok()
+                    && self.check_room(content.bytes, crema_shard::memory::plan::data_limit(bytes), evicts).is_ok()
             }) {
                 chosen.push((name, value));
                 return Ok((chosen, notes));

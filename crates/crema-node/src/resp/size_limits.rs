@@ -32,8 +32,8 @@ pub(crate) enum Exceeded {
     Request,
     /// With the bytes that fit.
     Memory(u64),
-    /// It has waited too long for its memory.
-    Wait,
+    /// It has waited too long for its memory. With the bytes that need not wait.
+    Wait(u64),
     /// With the limit.
     Arguments(usize),
 }
@@ -81,16 +81,23 @@ impl SizeLimits {
 
     /// The error with its code. `what` is "command" or "transaction".
     pub(crate) fn error(self, exceeded: Exceeded, what: &str) -> String {
+        let size =
+            |most: u64| if most >= 4 << 20 { format!("{} MiB", most >> 20) } else { format!("{} KiB", most >> 10) };
         let (limit, is_highest) = match exceeded {
             Exceeded::Value => {
                 (format!("a value can have {} MiB", self.value_bytes >> 20), self.value_bytes == MAX_VALUE_BYTES)
             }
             Exceeded::Memory(most) => {
-                let size = if most >= 4 << 20 { format!("{} MiB", most >> 20) } else { format!("{} KiB", most >> 10) };
-                return format!("{OOM} Beside the present keys, such a {what} can have {size}: send less at once");
+                return format!(
+                    "{OOM} Beside the present keys, such a {what} can have {}: send less at once",
+                    size(most)
+                );
             }
-            Exceeded::Wait => {
-                return format!("{OOM} No room came for this large request: send less at once, or raise max_memory");
+            Exceeded::Wait(most) => {
+                return format!(
+                    "{OOM} No room came for this large request, and {} would fit now: send less at once, or raise max_memory",
+                    size(most)
+                );
             }
             Exceeded::Request => {
                 (format!("a {what} can have {} MiB", self.request_bytes >> 20), self.request_bytes == MAX_REQUEST_BYTES)

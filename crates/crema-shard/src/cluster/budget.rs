@@ -12,6 +12,7 @@
 
 use super::table::MetaState;
 use crate::limits::{HUGE_UPLOAD_PARTS, WHOLE_SHARE};
+use crate::memory::plan::data_limit;
 use crate::message::Usage;
 use crema_core::{NodeId, ShardId};
 use std::collections::BTreeMap;
@@ -24,12 +25,6 @@ const LAST_PARTS: u64 = 64;
 const OVERDRAFT_PARTS: u64 = 8;
 /// Ages that differ by less than the time of two reports count as equal.
 const AGE_SLACK_MS: u64 = 200;
-
-/// The part of a node's memory for keys and values. A sixteenth is for logs; the rest for buffers, snapshot transfers,
-/// and memory that the allocator cannot give back.
-pub fn data_limit(max_memory: u64) -> u64 {
-    max_memory / 4 * 3
-}
 
 /// What a shard may use, in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -2,6 +2,7 @@
 
 use super::cost::Cost;
 use super::ledger::{Admission, Ledger};
+use super::plan;
 use super::queue::{Class, Turn};
 use crate::input::Token;
 use crema_core::mutant::{Mutant, planted};
@@ -74,7 +75,7 @@ impl Account {
 
     /// Whether this reply must wait: an earlier one is open, and the client holds more than half of the pool.
     pub(crate) fn would_pile_up(&self, token: Token) -> bool {
-        token.0 > self.first_open.load(Relaxed) && self.held.load(Relaxed) > self.ledger.pool() / 2
+        token.0 > self.first_open.load(Relaxed) && self.held.load(Relaxed) > plan::share_of_client(self.ledger.pool())
     }
 
     /// Sets the bytes in the buffers. Only the connection's task may call this.

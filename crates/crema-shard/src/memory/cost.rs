@@ -94,6 +94,12 @@ impl Size {
         }
     }
 
+    /// The bytes with which such a request needs no more than this `share` of the pool.
+    pub fn within_share(self, copies: u64, share: u64) -> u64 {
+        let needs = self.cost(copies).pooled.max(share).max(1);
+        (u128::from(self.bytes) * u128::from(share) / u128::from(needs)) as u64
+    }
+
     /// Whether any command of this size can need more. It saves the lookup for [`Size::cut_to`].
     #[inline]
     pub fn can_exceed(self, room: u64) -> bool {

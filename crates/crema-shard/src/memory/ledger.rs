@@ -3,6 +3,7 @@
 use super::cost::Cost;
 use super::plan::{self, BURST_BYTES, PROGRAM_BYTES, Plan, SMALL_CLIENT_BYTES};
 use super::queue::{Class, Queue};
+use super::waits::{Waiter, Waits};
 use crema_core::MonoTime;
 use crema_core::limits::MAX_MESSAGE_BYTES;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -52,6 +53,7 @@ pub struct Ledger {
 #[derive(Debug, Default)]
 pub(super) struct State {
     pub(super) queue: Queue,
+    waits: Waits,
     /// Of the last [`Ledger::follow`].
     now: MonoTime,
     /// The highest cost of the last seconds, and when it was last needed.
@@ -150,7 +152,7 @@ impl Ledger {
     /// Whether less than a quarter of the pool is left.
     #[inline]
     pub fn is_short(&self) -> bool {
-        self.pooled() > self.pool() - self.pool() / 4
+        self.pooled() > self.pool() - plan::reserve_of_pool(self.pool())
     }
 
     /// The bytes of the messages that wait for their subscribers.
@@ -228,6 +230,21 @@ impl Ledger {
         let room = if is_due { u64::MAX } else { self.room() };
         let take = |taken: u64| Some(taken + cost.bytes).filter(|sum| *sum <= room);
         self.work_bytes.fetch_update(Relaxed, Relaxed, take).ok().map(|_| Work(self.clone(), cost.bytes))
+    }
+
+    /// Call this while a worker lacks room. Returns `false` if it must go on without.
+    pub fn may_wait(&self, waiter: Waiter, now: MonoTime) -> bool {
+        self.lock().waits.may_wait(waiter, now)
+    }
+
+    /// The worker has had its room, or begins other work.
+    pub fn end_wait(&self, waiter: Waiter) {
+        self.lock().waits.end(waiter);
+    }
+
+    /// What a new client can reserve without the queue.
+    pub fn free_share(&self) -> u64 {
+        plan::share_of_client(self.pool().saturating_sub(self.pooled()))
     }
 
     // ---- admission -------------------------------------------------------------------------------------------------

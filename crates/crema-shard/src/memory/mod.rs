@@ -10,7 +10,7 @@
 //! | `plan` | Divides `max_memory`. |
 //! | `cost` | Estimates what a request needs. |
 //! | `ledger` | Counts the bytes of the node, and decides who gets more. |
-//! | `queue` | Orders the clients that wait. |
+//! | `queue`, `waits` | The clients and the workers that wait. |
 //! | `account`, `messages` | The bytes of one client, which free themselves. |
 //! | `pressure` | Lowers the share of data while the process is too large. |
 //! | `relief` | Chooses the clients to disconnect. |
@@ -27,6 +27,7 @@ mod queue;
 pub mod relief;
 #[cfg(test)]
 mod tests;
+mod waits;
 
 pub use account::{Account, Reservation};
 pub use cost::{Cost, Size};
@@ -35,6 +36,7 @@ pub(crate) use messages::SharedBytes;
 pub use messages::Unread;
 pub use pressure::Pressure;
 pub use queue::Class;
+pub use waits::{WORKER_PATIENCE, Waiter};
 
 /// For an open request in the node's tables, which can be half empty.
 pub const NODE_REQUEST_BYTES: usize = 768;

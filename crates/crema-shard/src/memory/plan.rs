@@ -46,6 +46,17 @@ impl Plan {
         (self.max_memory / 24).max(1 << 20)
     }
 
+    /// Data gives way while the process has more. A burst is no smaller on a small node.
+    pub(super) fn goal(self) -> u64 {
+        let for_bursts = (self.max_memory / 32 * 3).max((self.max_memory / 5).min(BURST_BYTES / 2));
+        self.max_memory + BASE_BYTES - for_bursts
+    }
+
+    /// The process changes by so much without any growth of its data.
+    pub(super) fn noise(self) -> u64 {
+        self.max_memory / 16
+    }
+
     /// The pool, while the rest of the process has so many bytes. Half of the free memory stays for new data.
     pub fn pool_beside(self, bytes: u64) -> u64 {
         let free = self.max_memory.saturating_add(BASE_BYTES).saturating_sub(bytes);
@@ -68,6 +79,26 @@ impl Plan {
         let least = fixed_bytes + logs_and_holes + demand.stored.min(2 * logs_and_holes);
         self.promise().saturating_sub(BASE_BYTES + logs_and_holes + demand.peak).max(least)
     }
+}
+
+/// The part of a node's memory for keys and values.
+pub fn data_limit(max_memory: u64) -> u64 {
+    max_memory / 4 * 3
+}
+
+/// The part for all logs. An entry keeps the frame that it came in, which can be as large again.
+pub(crate) fn log_limit(max_memory: u64) -> u64 {
+    max_memory / 16
+}
+
+/// With less than this free, the pool is short. Stalled clients may hold as much.
+pub(super) fn reserve_of_pool(pool: u64) -> u64 {
+    pool / 4
+}
+
+/// One client leaves as much of the free pool as it takes.
+pub(super) fn share_of_client(free: u64) -> u64 {
+    free / 2
 }
 
 /// The pool of a node without `max_memory`.

@@ -2,7 +2,7 @@
 //!
 //! No count sees the holes between keys or the overhead of logs. So the share follows the measured process.
 
-use super::plan::{BASE_BYTES, BURST_BYTES};
+use super::plan::{Plan, data_limit};
 use crate::limits::WHOLE_SHARE;
 
 /// Checks below the goal before the share rises.
@@ -53,19 +53,18 @@ impl Pressure {
 
     /// Returns the share for data, in parts of [`WHOLE_SHARE`].
     ///
-    /// The goal is limit + [`BASE_BYTES`] - a margin. Above it, the share drops by the excess. Below it, the share
+    /// Above the goal of the plan, the share drops by the excess. Below it, the share
     /// rises by half of the room. So a burst of requests costs data only for seconds.
     pub fn look(&mut self, resident: u64) -> u8 {
         let part = self.part();
         self.lowest = self.lowest.min(resident);
-        // A burst is no smaller on a small node.
-        let margin = (self.limit / 32 * 3).max((self.limit / 5).min(BURST_BYTES / 2));
-        let goal = (self.limit + BASE_BYTES - margin).max(self.lowest + self.limit / 16);
+        let plan = Plan { max_memory: self.limit };
+        let goal = plan.goal().max(self.lowest + plan.noise());
         self.since_cut = self.since_cut.saturating_add(1);
         self.above = if resident > goal { self.above.saturating_add(1) } else { 0 };
         let is_calm = resident + part < goal;
         (self.calm, self.peak) = if is_calm { (self.calm + 1, self.peak.max(resident)) } else { (0, 0) };
-        if self.above >= CHECKS_BETWEEN_CUTS || resident > goal + self.limit / 16 {
+        if self.above >= CHECKS_BETWEEN_CUTS || resident > goal + plan.noise() {
             if self.since_cut >= CHECKS_BETWEEN_CUTS || resident > self.at_cut + part {
                 let over = (resident - goal).div_ceil(part).clamp(1, u64::from(WHOLE_SHARE / 8)) as u8;
                 self.share = self.share.saturating_sub(over).max(self.least_share());
@@ -77,6 +76,13 @@ impl Pressure {
             (self.calm, self.peak) = (0, 0);
         }
         self.share
+    }
+
+    /// The share while a large request leaves only so many bytes for data.
+    pub fn share_within(&self, bytes: u64) -> u8 {
+        let part = (data_limit(self.limit) / u64::from(WHOLE_SHARE)).max(1);
+        let least = self.least_share() - self.least_share() / 4;
+        (bytes / part).max(least.into()).min(self.share.into()) as u8
     }
 
     /// Bytes that data has given up. They are not for clients, or data would never get them back.
@@ -97,6 +103,7 @@ impl Pressure {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::memory::plan::BASE_BYTES;
 
     const LIMIT: u64 = 256 << 20;
 

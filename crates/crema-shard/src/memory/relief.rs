@@ -78,7 +78,8 @@ pub fn choose<C>(ledger: &Ledger, mut clients: Vec<C>, account_of: impl Fn(&C) -
     let others = ledger.pooled().saturating_sub(clients.last().map_or(0, bytes_of));
     let has_waiter = queued > 0 || clients.iter().any(|client| account_of(client).needs_pool.load(Relaxed));
     if lacks_room || ledger.is_short() && has_waiter || others > ledger.pool() {
-        let (mut stalled, tolerated) = (clients.iter().map(bytes_of).sum::<u64>(), ledger.pool() / 4);
+        let (mut stalled, tolerated) =
+            (clients.iter().map(bytes_of).sum::<u64>(), super::plan::reserve_of_pool(ledger.pool()));
         while let Some(largest) = clients.pop().filter(|_| stalled > tolerated) {
             stalled = stalled.saturating_sub(bytes_of(&largest));
             chosen.push(largest);

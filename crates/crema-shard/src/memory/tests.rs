@@ -1,7 +1,7 @@
 use super::plan::{BASE_BYTES, PROGRAM_BYTES, Plan};
 use super::relief::{PATIENCE, Progress, choose};
 use super::*;
-use crate::cluster::budget::data_limit;
+use crate::memory::plan::data_limit;
 use Admission::{Granted, Queued, Refused};
 use crema_core::MonoTime;
 use std::cell::Cell;
@@ -182,4 +182,22 @@ fn the_largest_stalled_clients_leave_a_full_pool_and_those_that_read_stay() {
 fn keys_count_as_operations_and_elements_do_not() {
     let counts = |name: &str| Size::of(0, 50_000, || name.as_bytes()).operation_bytes > 0;
     assert_eq!(["MGET", "mset", "del", "exists", "sadd", "hset"].map(counts), [true, true, true, true, false, false]);
+}
+
+#[test]
+fn each_worker_waits_for_room_only_for_a_while() {
+    let (ledger, jobs, read) = (node(0, 400), Waiter::Jobs(crema_core::ShardId(0)), Waiter::Read(0));
+    assert!(ledger.may_wait(jobs, at(0)) && ledger.may_wait(jobs, at(0)));
+    assert!(!ledger.may_wait(jobs, at(1)) && ledger.may_wait(read, at(1)));
+    ledger.end_wait(jobs);
+    assert!(ledger.may_wait(jobs, at(2)) && !ledger.may_wait(read, at(10)) && ledger.may_wait(read, at(11)));
+}
+
+#[test]
+fn the_size_that_a_refusal_names_needs_no_turn() {
+    let (ledger, size) = (Ledger::new(16 * MB), |bytes| Size { bytes, operation_bytes: 0 });
+    let _turn = ask(&ledger.open(), Class::Request, 20, Granted);
+    let fits = size(10 * MB).within_share(3, ledger.free_share());
+    let admit = |bytes| ledger.open().reservation(Class::Request).grow_to(size(bytes).cost(3));
+    assert_eq!([fits, fits + 1].map(admit), [Granted, Queued]);
 }

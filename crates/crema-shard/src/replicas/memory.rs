@@ -1,11 +1,12 @@
 //! Collects what the shards use, and gives each replica of this node its [budget](crate::cluster::budget).
 
 use super::Replicas;
-use crate::cluster::budget::{budgets, data_limit};
+use crate::cluster::budget::budgets;
 use crate::cluster::table::MetaState;
 use crate::effect::Effects;
 use crate::leader::MemoryOptions;
 use crate::limits::WHOLE_SHARE;
+use crate::memory::plan::data_limit;
 use crate::message::shared::{Setting, Shared};
 use crate::message::{HELD_AT_ONCE, Usage};
 use crate::replica::Replica;

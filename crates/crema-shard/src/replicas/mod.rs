@@ -84,8 +84,8 @@ impl ReplicaOptions {
 
     /// The most bytes of all logs in memory.
     fn log_memory(&self) -> usize {
-        // An entry keeps the frame that it came in, which can be as large again.
-        let most = if self.memory.max_memory == 0 { u64::MAX } else { self.memory.max_memory / 16 };
+        let most =
+            if self.memory.max_memory == 0 { u64::MAX } else { crate::memory::plan::log_limit(self.memory.max_memory) };
         self.max_log_bytes.min(usize::try_from(most).unwrap_or(usize::MAX))
     }
 }

@@ -6,9 +6,9 @@
 
 use super::homes::{self, Homes};
 use super::reports::{HOLD, IDLE_PER_S, LASTING_REPORTS, RECENT, Reports, SATURATED_PERCENT};
-use crate::cluster::budget::data_limit;
 use crate::cluster::placement::assign_to;
 use crate::cluster::table::{MetaState, ShardPlacement};
+use crate::memory::plan::data_limit;
 use crate::message::{Load, Sample, Size};
 use crate::shape::{Change, Reason, has_few_ids};
 use crema_core::version::RUN_VERSION;

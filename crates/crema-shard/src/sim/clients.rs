@@ -99,6 +99,12 @@ impl World {
         }
     }
 
+    /// The account of a connection, for the memory of its requests.
+    pub fn account(&mut self, node: NodeId, conn: ConnId) -> Arc<Account> {
+        self.open_once(node, conn);
+        self.nodes[&node].accounts[&conn].clone()
+    }
+
     fn note_request(&mut self, node: NodeId, ClientRequest { conn, token, target, write, .. }: &ClientRequest) {
         let kind = if *write { "write" } else { "read" };
         self.trace.note(self.now, format!("{conn:?} sends to {node:?}: {token:?} {target:?} {kind}"));

@@ -170,6 +170,40 @@ fn a_pipeline_of_replies_beyond_the_pool_starves_no_other_client() {
 }
 
 #[test]
+fn requests_and_replies_of_any_size_all_get_their_memory_through_a_failover() {
+    use crema_shard::memory::{Admission, Class, Size};
+    for seed in 1..=4 {
+        let options = Options { seed, client_memory: 300_000, local_reads: false, ..Options::default() };
+        let (mut s, mut rng) = (Scenario::with_options(options, |_| {}), crema_shard::sim::rng::Rng::new(seed));
+        let (leader, [node, _]) = (s.leader(), s.others(s.leader()));
+        // Each client reserves, writes, and reads its value while it still has the memory of the write.
+        let mut clients = Vec::from_iter((0..30).map(|_| {
+            let (conn, bytes) = (s.world.connect(), *rng.pick(&[1_000, 30_000, 70_000, 400_000]));
+            (conn, bytes, s.world.account(node, conn).reservation(Class::Request), None)
+        }));
+        let (fails_at, mut most_queued) = (rng.range(5, 50), 0);
+        for step in 0..3_000 {
+            clients.retain_mut(|(conn, bytes, reservation, read)| {
+                let (key, cost) = (format!("k{}", conn.0), Size { bytes: *bytes, operation_bytes: 0 }.cost(3));
+                if read.is_none() && reservation.grow_to(cost) == Admission::Granted {
+                    s.ask(node, *conn, &key, &large(*bytes as usize), PATIENCE);
+                    *read = Some(s.ask(node, *conn, &key, &Command::Get, PATIENCE));
+                }
+                let Some(result) = read.and_then(|read| s.answers.get(&read)) else { return true };
+                assert!(matches!(result, ClientResult::Reply(Reply::Bulk(value)) if value.len() as u64 == *bytes));
+                false
+            });
+            most_queued = s.world.client_memory(node).queued().max(most_queued);
+            if step == fails_at {
+                s.world.kill(leader);
+            }
+            s.run(2);
+        }
+        assert_eq!((clients.len(), s.world.client_memory(node).used(), most_queued > 10), (0, 0, true), "seed {seed}");
+    }
+}
+
+#[test]
 fn the_ledger_is_empty_after_all_replies() {
     finds(Mutant::LeakedReservation, |seed| {
         let mut s = Scenario::with_options(Options { seed, ..Options::default() }, |_| {});

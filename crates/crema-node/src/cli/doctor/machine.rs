@@ -146,8 +146,7 @@ pub(super) async fn disk(config: &Config) -> Vec<Check> {
         return vec![Check::ok("disk", format!("The node can write to {shown}."))];
     }
     let used = config.data_dir.as_deref().map_or(0, crate::disk::used_bytes);
-    let data =
-        config.max_memory.map(|size| crema_shard::cluster::budget::data_limit(size.0)).filter(|limit| *limit > 0);
+    let data = config.max_memory.map(|size| crema_shard::memory::plan::data_limit(size.0)).filter(|limit| *limit > 0);
     let bound = |data| crate::disk::space::bound(data, config.checkpoint_log_bytes.0, config.shards);
     vec![sync_time("disk", &format!("in {shown}"), sync.as_micros() as u64), disk_space((used, free), data, bound)]
 }

@@ -228,9 +228,9 @@ impl Decoder {
     }
 
     /// Skips the command at the front, unless it may be the EXEC or DISCARD that ends a refused transaction.
-    pub(crate) fn refuse_for_memory(&mut self) {
+    pub(crate) fn refuse_for_memory(&mut self, fitting_bytes: u64) {
         if self.ranges.len() + self.missing > 1 || self.known_bytes() > MAX_LINE_BYTES {
-            self.skips.get_or_insert((SizeLimits::PLAIN, Exceeded::Wait));
+            self.skips.get_or_insert((SizeLimits::PLAIN, Exceeded::Wait(fitting_bytes)));
         }
     }
 

@@ -81,8 +81,8 @@ impl Input {
     }
 
     /// See [`Decoder::refuse_for_memory`].
-    pub(super) fn refuse_for_memory(&mut self) {
-        self.decoder.refuse_for_memory();
+    pub(super) fn refuse_for_memory(&mut self, fitting_bytes: u64) {
+        self.decoder.refuse_for_memory(fitting_bytes);
     }
 
     #[inline]
@@ -286,7 +286,7 @@ mod tests {
                 let mut input = Input::new();
                 input.buf.extend_from_slice(&command[..cut]);
                 input.poll(true, SizeLimits::PLAIN).unwrap();
-                input.refuse_for_memory();
+                input.refuse_for_memory(0);
                 input.buf.extend_from_slice(&[&command[cut..], b"PING\r\n"].concat());
                 assert_eq!((input.poll(true, SizeLimits::PLAIN), input.too_large().is_some()), (Ok(true), is_refused));
                 input.finish();

@@ -118,7 +118,7 @@ impl Connection {
             Admission::Queued | Admission::Refused => {
                 self.reserved.drop_arriving();
                 transaction::dirty(&mut self.state);
-                self.input.refuse_for_memory();
+                self.input.refuse_for_memory(size.within_share(copies, self.link.front.client_memory.free_share()));
             }
         }
         true

@@ -27,7 +27,7 @@ pub(super) fn memory(front: &FrontConfig) -> String {
     ]
     .map(|number| number.load(Relaxed));
     let (limit, clients) = (front.memory().max_memory, front.client_memory.used());
-    let room = crema_shard::cluster::budget::data_limit(limit);
+    let room = crema_shard::memory::plan::data_limit(limit);
     let mut findings = Vec::new();
     if limit == 0 {
         findings
