@@ -13,6 +13,7 @@
 
 mod clock;
 mod copies;
+mod division;
 mod handover;
 mod members;
 mod memory;
@@ -20,7 +21,6 @@ mod offering;
 mod progress;
 mod shard_write_set;
 mod speculation;
-mod together;
 mod transcript;
 mod txn;
 mod write_set;

@@ -61,7 +61,7 @@ impl ClientResult {
     #[inline]
     pub(crate) fn breaks_chain(&self) -> bool {
         match self {
-            ClientResult::Mixed(results) => results.last().is_some_and(ClientResult::breaks_chain),
+            ClientResult::Mixed(results) => results.iter().any(ClientResult::breaks_chain),
             ClientResult::NotApplied(Refusal::WrongShard | Refusal::AfterFailure) => false,
             result => result.is_failure(),
         }

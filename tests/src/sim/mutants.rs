@@ -260,8 +260,11 @@ pub const HUNTS: [Hunt; 79] = [
 ];
 
 /// Random faults seldom meet these. A scenario or a schedule finds each.
-pub const IN_SCENARIOS: [Mutant; 64] = [
+pub const IN_SCENARIOS: [Mutant; 67] = [
     Mutant::SilentMessageLoss,
+    Mutant::RunPassesDrop,
+    Mutant::BlindWriteUnseen,
+    Mutant::RunIgnoresMemory,
     Mutant::PartitionHidesMessages,
     Mutant::OldMessagesForNewSubscriber,
     Mutant::StarvedRequest,

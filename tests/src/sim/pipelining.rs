@@ -265,7 +265,8 @@ impl Client {
         let joins = |plain: &RunCommand| {
             plain.load.write
                 || !matches!(lease, Some(Lease::Answers(_)))
-                    && self.sequencer.run_takes_read(plain.load.to.and_then(Destination::shard))
+                    && (routing.spans_runs()
+                        || self.sequencer.run_takes_read(plain.load.to.and_then(Destination::shard)))
         };
         if let [command] = &commands[..]
             && let Some((plain, op)) = plain(routing, command).filter(|(plain, _)| joins(plain))

@@ -96,6 +96,12 @@ pub enum Mutant {
     DropHaltsNothing,
     /// A new leader does not report the messages that the last one has not delivered.
     SilentMessageLoss,
+    /// A run that spans shards writes behind a dropped command.
+    RunPassesDrop,
+    /// A later command of the same transaction misses a blind write.
+    BlindWriteUnseen,
+    /// A run that spans shards exceeds their limits of memory.
+    RunIgnoresMemory,
     /// Nodes that are cut off go on publishing, and the others report no further gap.
     PartitionHidesMessages,
     /// A node that has lagged gives its backlog to new subscribers.
@@ -296,7 +302,7 @@ pub enum Mutant {
 
 impl Mutant {
     /// All faults.
-    pub const ALL: [Mutant; 143] = [
+    pub const ALL: [Mutant; 146] = [
         Mutant::AckBeforeApply,
         Mutant::ReusedReadContext,
         Mutant::PersistAfterSend,
@@ -342,6 +348,9 @@ impl Mutant {
         Mutant::WriteAfterDrop,
         Mutant::DropHaltsNothing,
         Mutant::SilentMessageLoss,
+        Mutant::RunPassesDrop,
+        Mutant::BlindWriteUnseen,
+        Mutant::RunIgnoresMemory,
         Mutant::PartitionHidesMessages,
         Mutant::OldMessagesForNewSubscriber,
         Mutant::StarvedRequest,

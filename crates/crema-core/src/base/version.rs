@@ -148,6 +148,8 @@ pub const AUTHOR_VERSION: u32 = 17;
 pub const LARGE_MESSAGE_VERSION: u32 = 17;
 /// The first version with `GetChanged` and the answer `Kept`. Both avoid a second copy of a value.
 pub const ONE_COPY_VERSION: u32 = 17;
+/// The first version in which a run can span shards.
+pub const SPANNING_RUN_VERSION: u32 = 17;
 
 /// For the tables of operations and commands, which do not compile with another number.
 pub(crate) const fn known(version: u32) -> u32 {

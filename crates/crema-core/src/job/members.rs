@@ -15,6 +15,8 @@ use crate::extras::script_clock::ScriptClock;
 use crate::extras::session::Forecast;
 use crate::ids::ShardId;
 use crate::limits::MemoryLimits;
+use crate::operation::Op;
+use crate::operation::change_feed::SetAuthor;
 use crate::slot::{Slot, SlotRange};
 use crate::time::{LogTime, MonoTime};
 use bytes::Bytes;
@@ -177,6 +179,14 @@ impl Member {
             used_elsewhere: locked.used,
             is_used: false,
             before: None,
+        }
+    }
+
+    /// Names the author of its next effects.
+    #[inline]
+    pub(super) fn name_author(&mut self, author: Option<Author>) {
+        if let Some(author) = author.filter(|author| self.author.replace(*author) != Some(*author)) {
+            Op::from(SetAuthor { slot: Slot(self.locked.range.start), author }).encode(&mut self.effects);
         }
     }
 

@@ -28,6 +28,11 @@ const HELD_BYTES_PER_WORK: u64 = 8;
 /// A write set may grow by so much more than its shard can get. The rest of a request may free it again.
 const SPARE_BYTES: u64 = 64 * 1024 * 1024;
 
+/// The [`Work`] of a write that keeps so many bytes, and does nothing else.
+pub(super) fn work_of_write(bytes: u64) -> usize {
+    WRITE_WORK + (bytes / HELD_BYTES_PER_WORK) as usize
+}
+
 /// The state with which a write set begins. It shares the keys with its replica, so the replica must not change them.
 #[derive(Debug)]
 pub struct Base {

@@ -3,11 +3,11 @@
 //! It executes every operation of its requests on the write sets, and checks all limits. The logs get only the effects and
 //! the replies, so `apply` cannot refuse a part.
 
+use super::division::Division;
 use super::members::{OWN_SHARD, Shards, TxnStart};
 use super::offering::Offering;
 use super::shard_write_set::{Base, ShardWriteSet};
 use super::speculation::Speculation;
-use super::together::{self, Together};
 use super::write_set::{Reach, WriteSet};
 use super::{Engine, JobRequest, JobResult, Reserve, Stop, StopSignal, Unfinished};
 use crate::command::{Caller, Cmd, Script, prepare};
@@ -46,7 +46,7 @@ pub struct TxnResult {
     /// A shard that lacks so many bytes for the next request. That can be the job's own shard. With 0, the request only
     /// needs the shard from its start.
     pub needs: Option<(ShardId, u64)>,
-    /// How many requests were executed or refused now.
+    /// How many requests were executed or refused now. Each command of a run counts.
     pub answered: usize,
     /// The scripts that have used several shards.
     pub scripts: Vec<CrossShardScript>,
@@ -87,6 +87,11 @@ impl JobRequest {
         let Some(Ok(ops)) = CrossShard::of_request(ops).map(|cross_shard| OpsRef::trusted(cross_shard.ops)) else {
             return false;
         };
+        if let Some(Op::Run(run)) = ops.iter().next() {
+            // Each of its commands has one shard.
+            Effects(run.ops).iter().filter_map(|op| op.slot()).map(SlotRange::only).for_each(show);
+            return false;
+        }
         let mut ranges = Vec::new();
         // The job finds the slots of an uploaded request.
         for op in ops.iter().filter(|op| !matches!(op, Op::Uploaded(_)) && *op != CrossShard::nothing()) {
@@ -116,22 +121,22 @@ pub(super) fn run(
         Rc::new(write_set)
     };
     let can_reset = base.extras.version.at_least(SPECULATION_VERSION);
-    if let Some(together) = can_reset.then(|| Together::first_of(requests, &start)).flatten() {
+    let mut front = requests;
+    while can_reset && front.first().is_some_and(|first| !first.runs_script()) {
         let write_set = write_set(base.clone(), None);
         let mut runner = Runner::new(&start, engine, &write_set);
-        write_set.begin_request(Reach::All);
-        if let Some(replies) = runner
-            .execute(together.ops.iter().copied(), together.ops.len())
-            .ok()
-            .and_then(|all| together.replies(all, &start))
-        {
-            runner.bytes = write_set.effects_bytes();
-            return attempt(start, requests, runner, replies);
+        let Some(mut division) = Division::first_of(front, &start, &write_set.members.borrow()) else { break };
+        let replies = division.execute(&start, &mut write_set.members.borrow_mut(), &*shards);
+        if let Some(replies) = replies {
+            runner.bytes = write_set.members.borrow().all.iter().map(|member| member.effects.len()).sum();
+            return attempt(start, if division.ends_job { &front[..division.len()] } else { front }, runner, replies);
         }
-        if !planted(Mutant::TogetherTwice) && !together::reset(&start, &*shards) {
+        if !planted(Mutant::TogetherTwice) && !division.reset(&*shards) {
             // Without a result, the coordinator gives the attempt up.
             return JobResult::default();
         }
+        // Fewer requests may stay within the limit. The first one that reaches it gets its error below.
+        front = &front[..(division.len() + 2) / 4];
     }
     if !can_reset || !requests.first().is_some_and(JobRequest::runs_script) {
         let write_set = write_set(base, None);
@@ -158,12 +163,15 @@ pub(super) fn run(
     }
 }
 
-/// `first` are the replies of the requests that the runner has executed already.
-fn attempt(start: TxnStart, requests: &[JobRequest], mut runner: Runner<'_>, first: Vec<Reply>) -> JobResult {
+/// `first` are the replies of the requests that a [`Division`] has taken.
+fn attempt(start: TxnStart, requests: &[JobRequest], mut runner: Runner<'_>, first: Vec<Option<Reply>>) -> JobResult {
     let (TxnStart { id, mut sessions, broken: broken_before, .. }, write_set) = (start, runner.write_set);
     let (mut replies, mut broken) = (Vec::new(), Vec::new());
     for (request, reply) in requests.iter().zip(first) {
-        replies.push((request.tag, runner.answer(request, reply, &mut sessions)));
+        // It raises the low mark.
+        sessions.is_next(request.tag);
+        replies
+            .push((request.tag, reply.map(|reply| runner.answer(request, reply, &mut sessions)).unwrap_or_default()));
     }
     for request in &requests[replies.len()..] {
         if runner.bytes >= TARGET_ENTRY_BYTES || !replies.is_empty() && write_set.has_done_enough() {
@@ -186,9 +194,10 @@ fn attempt(start: TxnStart, requests: &[JobRequest], mut runner: Runner<'_>, fir
         };
         let is_broken = chain.is_some_and(|chain| broken.contains(&chain) || broken_before.contains(&chain));
         let is_refused = is_broken && matches!(link, Link::Dependent(_)) && !planted(Mutant::PushAfterFailure);
-        let result = match run {
-            _ if is_refused => Ok((Reply::Error(OpError::AfterFailure), true)),
-            Some(run) => runner.run_commands(request, run),
+        let mut has_dropped = is_refused;
+        let result = match Run::within(&request.ops) {
+            Some(run) => runner.run_commands(request, run, &mut has_dropped),
+            None if is_refused => Ok((Reply::Error(OpError::AfterFailure), true)),
             None => runner.run(request).map(|reply| (reply, true)),
         };
         let (reply, is_exact) = match result {
@@ -207,7 +216,7 @@ fn attempt(start: TxnStart, requests: &[JobRequest], mut runner: Runner<'_>, fir
             replies.push((request.tag, Vec::new()));
             break;
         }
-        broken.extend(chain.filter(|_| !is_broken && reply.is_drop()));
+        broken.extend(chain.filter(|_| !is_broken && (has_dropped || reply.is_drop())));
         let reply = if write_set.allows_large() { reply.packed(runner.has_run_script) } else { reply };
         replies.push((request.tag, runner.answer(request, reply, &mut sessions)));
         if !is_exact {
@@ -267,26 +276,50 @@ impl<'j> Runner<'j> {
     /// Counts an executed or refused request. Returns its reply for the log.
     fn answer(&mut self, request: &JobRequest, reply: Reply, sessions: &mut Forecast) -> Vec<u8> {
         self.bytes += reply.size();
-        self.result.answered += 1;
+        self.result.answered += reply.commands() as usize;
         sessions.executed(request.tag.after(reply.commands() - 1), &reply);
         encode_reply(reply)
     }
 
     /// Executes the first commands of a run, each as a request. Also returns whether the write sets are still exact.
-    fn run_commands(&mut self, request: &JobRequest, run: Run<'_>) -> Result<(Reply, bool), Unfinished> {
-        let mut replies = RunRepliesBuilder::new(run.count);
+    ///
+    /// A run that spans shards goes on behind a dropped command, but refuses its writes from then on.
+    fn run_commands(
+        &mut self,
+        request: &JobRequest,
+        run: Run<'_>,
+        has_dropped: &mut bool,
+    ) -> Result<(Reply, bool), Unfinished> {
+        let (mut replies, spans) =
+            (RunRepliesBuilder::new(run.count), CrossShard::uses_cross_shard_session(&request.ops));
         for (op, encoded) in run.commands() {
             let is_enough = self.bytes + replies.size() >= TARGET_ENTRY_BYTES || self.write_set.has_done_enough();
             if replies.count > 0 && is_enough {
                 break;
             }
-            let refusal = request.refusal.or(op.is_none().then_some(OpError::EngineFailed));
-            match self.run(&JobRequest {
-                tag: request.tag.after(replies.count),
-                ops: [&[1], encoded].concat().into(),
-                refusal,
-            }) {
+            let refusal = match op {
+                None => Some(OpError::EngineFailed),
+                Some(op) if *has_dropped && op.is_write() && !planted(Mutant::RunPassesDrop) => {
+                    Some(OpError::AfterFailure)
+                }
+                Some(_) => request.refusal,
+            };
+            let ops = CrossShard::rewrap(&request.ops, [&[1], encoded].concat().into());
+            let command = JobRequest { tag: request.tag.after(replies.count), ops, refusal };
+            match self.run(&command) {
+                // The block of replies would be a further copy.
+                Ok(reply) if replies.count == 0 && reply.size() >= TARGET_ENTRY_BYTES => return Ok((reply, true)),
                 Ok(reply) => replies.push(&reply),
+                Err(Unfinished::Failed(error))
+                    if spans && !matches!(error, Reply::Error(OpError::WrongSlot { .. })) =>
+                {
+                    let error = self.explain(&command, error);
+                    *has_dropped |= error.is_drop();
+                    replies.push(&error);
+                    if self.drop_effects() {
+                        return Ok((replies.finish(), false));
+                    }
+                }
                 Err(unfinished) if replies.count == 0 => return Err(unfinished),
                 // The gateway sends it again, as the first command of a run.
                 Err(_) => {

@@ -14,7 +14,6 @@ use crate::extras::script_catalog::{Catalog, CatalogChange, Sha};
 use crate::limits::{MemoryLimits, PLAIN_OPS, PLAIN_REPLY_BYTES, PLAIN_VALUE_BYTES, RequestLimits, request_limits};
 use crate::log::codec::{MAX_SHARD_WIDE_OPS, OpsRef, encode_each};
 use crate::mutant::{Mutant, planted};
-use crate::operation::change_feed::SetAuthor;
 use crate::operation::collections::across::{self, WriteSets};
 use crate::operation::expiry::EntryTime;
 use crate::operation::keyspace::AllKeys;
@@ -467,7 +466,7 @@ impl WriteSet {
             Some(write_set) if !is_hidden => self.execute_on(write_set, op),
             _ => (Ok(Reply::Ok), 1),
         };
-        self.record(member, op, self.author.get(), work);
+        self.record(member, op, work);
         reply.unwrap_or_else(|error| self.refuse(error))
     }
 
@@ -483,13 +482,10 @@ impl WriteSet {
     }
 
     #[inline]
-    fn record(&self, member: &mut Member, op: Op<'_>, author: Option<Author>, work: usize) {
+    fn record(&self, member: &mut Member, op: Op<'_>, work: usize) {
         if work > 0 {
             let before = member.effects.len();
-            if let Some(author) = author.filter(|author| member.author.replace(*author) != Some(*author)) {
-                Op::from(SetAuthor { slot: crate::slot::Slot(member.locked.range.start), author })
-                    .encode(&mut member.effects);
-            }
+            member.name_author(self.author.get());
             op.encode(&mut member.effects);
             member.work += work;
             self.count_change(work, member.effects.len() - before);
@@ -602,11 +598,6 @@ impl WriteSet {
         let mut replies = Vec::with_capacity(ops.size_hint().0);
         let (mut reply_bytes, mut parcels) = (0, Parcels::default());
         for (owner, op) in ops {
-            if let Op::SetAuthor(SetAuthor { author, .. }) = op {
-                self.author.set(Some(author));
-                replies.push(Reply::Ok);
-                continue;
-            }
             if owner.is_none() || !parcels.has_room(&op) {
                 self.send(std::mem::take(&mut parcels), &mut replies, &mut reply_bytes);
             }
@@ -617,7 +608,7 @@ impl WriteSet {
                     self.execute_here(owner, op)
                 }
                 (_, Some(owner)) => {
-                    parcels.push(owner, ParcelOp { at: replies.len(), op, author: self.author.get() });
+                    parcels.push(owner, ParcelOp { at: replies.len(), op });
                     Reply::Error(OpError::ScriptKilled)
                 }
             };
@@ -649,9 +640,9 @@ impl WriteSet {
             }
             let member = &mut members.all[owner];
             let effects_before = member.effects.len();
-            for (ParcelOp { at, op, author }, (reply, work)) in ops.into_iter().zip(executed.replies) {
+            for (ParcelOp { at, op }, (reply, work)) in ops.into_iter().zip(executed.replies) {
                 self.speculation.iter().for_each(|speculation| speculation.spend(work));
-                self.record(member, op, author, work);
+                self.record(member, op, work);
                 self.count_reply(&reply, reply_bytes);
                 replies[at] = reply;
             }
@@ -698,7 +689,6 @@ struct ParcelOp<'o> {
     /// The place of its reply.
     at: usize,
     op: Op<'o>,
-    author: Option<Author>,
 }
 
 /// Operations for write sets on other nodes.

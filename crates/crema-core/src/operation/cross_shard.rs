@@ -97,6 +97,16 @@ impl<'a> CrossShard<'a> {
         CrossShard::of_request(ops).map_or(ops, |cross_shard| cross_shard.ops)
     }
 
+    /// Gives a part of the operations of any `request` the same way to its shards.
+    pub fn rewrap(request: &[u8], part: Bytes) -> Bytes {
+        match CrossShard::of_request(request) {
+            Some(CrossShard { coordinator, link, .. }) => {
+                CrossShard::wrap(coordinator, link, part).expect("a part is smaller")
+            }
+            None => part,
+        }
+    }
+
     /// No leader proposes this operation.
     pub(super) fn write(&self, _: &mut State<'_>, _: &mut Budget) -> Result<Reply, OpError> {
         Err(OpError::EngineFailed)
@@ -114,6 +124,7 @@ impl<'a> CrossShard<'a> {
                 op if op.runs_on_write_sets() || count == 1 && matches!(op, Op::Block(_) | Op::Uploaded(_)) => {
                     op.check()?
                 }
+                op @ Op::Run(run) if count == 1 && self.coordinator.is_none() && !run.has_messages => op.check()?,
                 _ => return Err(CodecError::Malformed),
             };
         }

@@ -4,6 +4,7 @@ use super::Op;
 use super::state::{Budget, State};
 use crate::error::CodecError;
 use crate::limits::MemoryLimits;
+use crate::store::TOUCHED_AT_ONCE;
 
 /// Encoded operations, one after the other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,7 +36,12 @@ impl<'a> Effects<'a> {
 
     /// The state must be that with which the write set began.
     pub(crate) fn apply(self, state: &mut State<'_>) {
-        self.iter().for_each(|op| repeat(op, state));
+        let (mut ops, mut group) = (self.iter().peekable(), Vec::new());
+        while ops.peek().is_some() {
+            group.extend(ops.by_ref().take(TOUCHED_AT_ONCE));
+            state.store.reader().touch(group.iter().filter_map(Op::key));
+            group.drain(..).for_each(|op| repeat(op, state));
+        }
     }
 }
 

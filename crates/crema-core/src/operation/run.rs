@@ -4,6 +4,7 @@
 //!   request:  1 | code | count | growth | has messages | length | operation | operation | ...
 //! ```
 
+use super::cross_shard::CrossShard;
 use super::script::Refuse;
 use super::state::{Budget, State};
 use super::{Op, Scope};
@@ -42,10 +43,16 @@ impl<'a> Run<'a> {
         wire::take(&mut request.strip_prefix(&PREFIX)?).ok()
     }
 
+    /// The same, also if it *spans* shards: it is then the only operation of a [`CrossShard`].
+    #[inline]
+    pub fn within(request: &'a [u8]) -> Option<Run<'a>> {
+        Run::of_request(CrossShard::inner(request))
+    }
+
     /// How many numbers of its session any request uses.
     #[inline]
     pub fn numbers_of(request: &[u8]) -> u32 {
-        Run::of_request(request).map_or(1, |run| run.count)
+        Run::within(request).map_or(1, |run| run.count)
     }
 
     /// Encodes a run of one command into `buffer`. `None` if the operation is not plain, too long, or malformed.

@@ -118,6 +118,13 @@ impl<'a> Set<'a> {
         Set { key, value, cond: SetCond::Always, expire: SetExpire::Clear, get: false }
     }
 
+    /// The most bytes of its record, if it is a *blind write*: at this time, it replies `Ok` whatever the key holds.
+    pub(crate) fn blind_bytes(&self, time: super::expiry::EntryTime) -> Option<u64> {
+        let is_blind = self.cond == SetCond::Always && !self.get && time.of_value(self.expire).is_ok();
+        (is_blind && self.value.len() <= crate::collection::pages::MAX_FLAT_BYTES)
+            .then(|| crate::store::record_bytes(self.key.bytes.len(), self.value.len(), true))
+    }
+
     pub(super) fn write(&self, state: &mut State<'_>, budget: &mut Budget) -> Result<Reply, OpError> {
         // As in Redis, an impossible expiry is refused first.
         let expiry = state.time.of_value(self.expire)?;

@@ -410,7 +410,7 @@ fn for_shards(ctx: &Context<'_>, state: &mut ClientState, command: &Command<'_>,
     send(routing.plan(command, parsed), out)
 }
 
-/// A read joins only the writes before it. The host must know of a tracked read before its request.
+/// In one shard, a read joins only the writes before it. The host must know of a tracked read before its request.
 #[inline]
 fn may_join(ctx: &Context<'_>, state: &ClientState, parsed: &Parsed<'_>) -> bool {
     let op = match parsed {
@@ -422,7 +422,7 @@ fn may_join(ctx: &Context<'_>, state: &ClientState, parsed: &Parsed<'_>) -> bool
     let fits = if op.is_write() {
         ctx.joins != Joins::Nothing
     } else {
-        ctx.joins == Joins::WritesAndReads && follows_writes()
+        ctx.joins == Joins::WritesAndReads && (follows_writes() || ctx.routing().spans_runs())
     };
     // A full disk can refuse a whole run, also its reads.
     fits && state.replies == Replies::On && state.will_read.is_empty() && !ctx.view.has_full_disk

@@ -16,7 +16,7 @@ use crema_core::mutant::{Mutant, planted};
 use crema_core::operation::blocking::Block;
 use crema_core::operation::cross_shard::CrossShard;
 use crema_core::version::RANK_VERSION;
-use crema_core::{MonoTime, Now, OpsRef, ShardId, Slot};
+use crema_core::{MonoTime, Now, OpsRef, Run, ShardId, Slot};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -155,5 +155,8 @@ fn is_free(cx: &Context, shard: ShardId, now: Now) -> bool {
 /// Whether it moves no value between shards, and runs no script.
 fn is_short(ops: &[u8]) -> bool {
     let has_one_key = |op: crema_core::Op<'_>| op.is_plain() && op.key().is_some() && !op.has_undeclared_keys();
+    if let Some(run) = Run::within(ops) {
+        return run.commands().all(|(op, _)| op.is_some_and(has_one_key));
+    }
     ops.len() <= EXAMINED_BYTES && OpsRef::trusted(CrossShard::inner(ops)).is_ok_and(|ops| ops.iter().all(has_one_key))
 }

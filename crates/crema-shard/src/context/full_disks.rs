@@ -30,7 +30,7 @@ impl Context {
         JobRequest::declared_slots(ops, &mut |declared| {
             room = slots.within(declared).iter().map(|(_, shard)| self.disk_room(*shard)).fold(room, DiskRoom::max);
         });
-        let adds_data = || match Run::of_request(ops) {
+        let adds_data = || match Run::within(ops) {
             Some(run) => run.commands().all(|(op, _)| op.as_ref().is_some_and(Op::adds_data)),
             None => OpsRef::trusted(CrossShard::inner(ops)).is_ok_and(|ops| ops.iter().any(|op| op.adds_data())),
         };

@@ -26,7 +26,8 @@ pub(super) fn is_exhausted(group: &Group) -> bool {
 pub(super) fn refuse_new_data(group: &Group, write: &mut QueuedWrite) {
     let error = OpError::DiskFull;
     let ops = OpsRef::trusted(CrossShard::inner(&write.ops)).ok();
-    let adding = ops.and_then(|ops| ops.iter().find(Op::adds_data));
+    let of_run = Run::within(&write.ops).into_iter().flat_map(Run::commands).filter_map(|(op, _)| op);
+    let adding = ops.iter().flat_map(OpsRef::iter).chain(of_run).find(Op::adds_data);
     let replacement = match (Run::of_request(&write.ops), adding, &mut write.script) {
         (Some(run), ..) => Some(run.refusing(error, |op, _| op.adds_data())),
         (None, None, _) => None,

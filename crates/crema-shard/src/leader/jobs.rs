@@ -14,7 +14,7 @@ use crate::group::Group;
 use crate::input::JobId;
 use crate::message::{Answer, Ticket};
 use crema_core::job::{Job, JobRequest, JobResult, Predecessor, Reserve};
-use crema_core::limits::{MAX_JOB_REQUESTS, MAX_TXN_REQUESTS};
+use crema_core::limits::{MAX_JOB_REQUESTS, MAX_TXN_REQUESTS, TARGET_ENTRY_BYTES};
 use crema_core::log::codec::{EntryBody, Ops};
 use crema_core::mutant::{Mutant, planted};
 use crema_core::operation::blocking::Block;
@@ -233,6 +233,12 @@ impl Leader {
             *count < MAX_JOB_REQUESTS || takes_more && Block::of_request(CrossShard::inner(&write.ops)).is_none()
         };
         let first = queue.writes().take(if only_one { 1 } else { MAX_TXN_REQUESTS }).take_while(fits);
+        // A job takes no more. The shards of further runs would be locked in vain.
+        let mut run_bytes = 0;
+        let first = first.take_while(|write| {
+            run_bytes += if Run::within(&write.ops).is_some() { write.ops.len() } else { 0 };
+            run_bytes <= TARGET_ENTRY_BYTES
+        });
         let writes = first.enumerate().take_while(has_room).count();
         Some(Batch { source, taken: queue.taken, writes, is_refused: first_is_refused })
     }

@@ -45,7 +45,7 @@ impl Sampler {
             request.target,
             Target::Slot(_) | Target::Transaction(Some(_), _) | Target::Keys | Target::ValidatedRead
         );
-        let run = Run::of_request(&request.ops).filter(|_| has_keys);
+        let run = Run::within(&request.ops).filter(|_| has_keys);
         let command = run.and_then(|run| run.commands().nth(self.until_next as usize)?.0);
         // A boundary between it and the first one would make the pipeline wait.
         let first = run.filter(|_| request.is_ordered).and_then(|run| run.commands().next()?.0);

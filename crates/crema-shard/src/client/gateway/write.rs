@@ -96,7 +96,7 @@ impl Write {
         deadline: MonoTime,
         splits: u32,
     ) -> Write {
-        let count = Run::of_request(&ops).map(|run| run.count);
+        let count = Run::within(&ops).map(|run| run.count);
         let (numbers, (later, replies), state) = (count.unwrap_or(1), Default::default(), WriteState::Waiting);
         let first = Member { id, rank, commands: numbers };
         Write { first, later, replies, ops, is_run: count.is_some(), seq: 0, numbers, since, deadline, state, splits }
@@ -125,6 +125,10 @@ impl Write {
         self.is_run
     }
 
+    fn spans_shards(&self) -> bool {
+        self.is_run && CrossShard::uses_cross_shard_session(&self.ops)
+    }
+
     /// Makes a batch of the write at this position and the runs behind it. None of them may have been sent.
     pub(super) fn join(window: &mut VecDeque<Write>, at: usize) {
         debug_assert!(window[at].seq == 0, "a write keeps its numbers");
@@ -132,7 +136,9 @@ impl Write {
         let deadlines = head.deadline..=head.deadline.after(DEADLINE_SPREAD);
         let joins = |write: &&Write| {
             (count, bytes) = (count + write.numbers, bytes + write.ops.len());
+            // A run that spans shards has the chain of its connection. Its coordinator makes the batch.
             write.is_run
+                && !write.spans_shards()
                 && write.splits == head.splits
                 && deadlines.contains(&write.deadline)
                 && Run::fits(count, bytes)
@@ -175,10 +181,10 @@ impl Write {
             (self.state, self.ops) = (WriteState::Answered, Bytes::new());
             return false;
         }
-        if let Some(run) = Run::of_request(&self.ops).filter(|_| is_awaited) {
+        if let Some(run) = Run::within(&self.ops).filter(|_| is_awaited) {
             let rest = run.skip(executed);
-            self.ops =
-                Run { ops: if planted(Mutant::RunRepeatsPrefix) { run.ops } else { rest.ops }, ..rest }.request();
+            let ops = if planted(Mutant::RunRepeatsPrefix) { run.ops } else { rest.ops };
+            self.ops = CrossShard::rewrap(&self.ops, Run { ops, ..rest }.request());
             (self.seq, self.numbers) = (self.seq + u64::from(executed), self.numbers - executed);
         }
         is_awaited
@@ -200,7 +206,7 @@ impl Write {
 
     #[inline]
     fn end_first(&mut self, reply: Reply, ended: &mut Vec<Ended>) {
-        ended.push(self.first.end(result_of(reply)));
+        ended.push(self.first.end(if self.spans_shards() { result_of_spanning_run(reply) } else { result_of(reply) }));
         self.first = self.later.pop_front().unwrap_or(Member { commands: 0, ..self.first });
     }
 
@@ -220,7 +226,7 @@ impl Write {
         if std::mem::replace(&mut self.state, state) != WriteState::Waiting {
             return;
         }
-        let executed = Vec::from_iter(self.replies.drain(..).map(ClientResult::Reply));
+        let executed = Vec::from_iter(self.replies.drain(..).map(result_of));
         let first = match executed.is_empty() {
             true => result.clone(),
             false => {
@@ -262,6 +268,18 @@ impl Write {
                 encode_ops(&[Refuse { slot: first.unwrap_or_default(), error }.into()]).expect("one small operation")
             }
         };
+    }
+}
+
+/// Some of its commands can be dropped, while the others have replies.
+fn result_of_spanning_run(reply: Reply) -> ClientResult {
+    let is_refused = |reply: &Reply| reply.is_drop() || *reply == Reply::Error(OpError::AfterFailure);
+    match reply {
+        Reply::Run(all) if all.clone().any(|one| is_refused(&one)) => ClientResult::Mixed(all.map(result_of).collect()),
+        Reply::Array(all) if all.iter().any(is_refused) => {
+            ClientResult::Mixed(all.into_iter().map(result_of).collect())
+        }
+        reply => result_of(reply),
     }
 }
 

@@ -303,7 +303,10 @@ impl Dispatcher {
     fn hold(&mut self, part: Part, mut executed: Vec<Reply>) {
         self.end_drain(part.request.conn);
         let held = &mut self.held.entry(part.request.conn).or_default().parts;
-        let run = Run::of_request(&part.request.ops).filter(|_| matches!(part.role, Role::Request));
+        let spans = CrossShard::uses_cross_shard_session(&part.request.ops);
+        // Any coordinator takes a whole run that spans shards.
+        let falls_apart = matches!(part.role, Role::Request) && !(spans && executed.is_empty());
+        let run = Run::within(&part.request.ops).filter(|_| falls_apart);
         let Some(run) = run else { return held.push(part) };
         if planted(Mutant::SplitRepeatsRun) {
             executed.clear();
@@ -312,12 +315,12 @@ impl Dispatcher {
             let slot = op.and_then(|op| op.slot()).unwrap_or_default();
             let ops = match op {
                 Some(Op::Message(_)) => Run { count: 1, growth: 0, has_messages: true, ops: encoded }.request(),
-                _ => [&[1], encoded].concat().into(),
+                _ => CrossShard::rewrap(&part.request.ops, [&[1], encoded].concat().into()),
             };
             let role = if run.count == 1 { Role::Request } else { Role::Share(vec![position]) };
             let mut command = part.next(Target::Slot(slot), ops, role);
             (command.number, command.request.write) =
-                (part.number + u64::from(position), op.is_some_and(|op| op.is_write()));
+                (part.number + u64::from(position), spans || op.is_some_and(|op| op.is_write()));
             held.push(command);
         }
         if run.count > 1 {

@@ -62,6 +62,12 @@ impl Load {
         }
     }
 
+    /// Whether it is a run that goes to a coordinator.
+    #[inline]
+    pub(super) fn spans_shards(self) -> bool {
+        self.run_commands > 0 && self.widened_from.is_some()
+    }
+
     /// As if it had not been widened.
     #[inline]
     pub(super) fn as_narrow(self) -> Load {

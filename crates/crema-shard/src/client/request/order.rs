@@ -227,13 +227,19 @@ impl Order {
         if self.open == 0 && position >= self.refusals_end {
             self.failed_at.clear();
         }
-        if load.class != Class::Unordered {
-            let narrow = Traits::of(load.as_narrow(), epoch);
-            let last = std::mem::replace(&mut self.last, narrow);
-            // A message waits for a cross-shard request, too.
-            let would_wait = narrow.waits_for(last, rule) && narrow.can_join_txn() && last.can_join_txn();
-            self.widening.count(self.open == 0, would_wait, load.commands() as u32);
+        if load.class != Class::Unordered && !load.spans_shards() {
+            self.count_change_of_shard(load, rule, epoch, false);
         }
+    }
+
+    /// A run that spans shards calls this for each command.
+    #[inline]
+    pub(super) fn count_change_of_shard(&mut self, load: Load, rule: Rule, epoch: Epoch, continues_run: bool) {
+        let narrow = Traits::of(load.as_narrow(), epoch);
+        let last = std::mem::replace(&mut self.last, narrow);
+        // A message waits for a cross-shard request, too.
+        let would_wait = narrow.waits_for(last, rule) && narrow.can_join_txn() && last.can_join_txn();
+        self.widening.count(self.open == 0 && !continues_run, would_wait, load.commands() as u32);
     }
 
     /// Counts a request when its wait ends, also if it is refused.
@@ -258,13 +264,16 @@ impl Order {
         }
         self.groups[Traits::of(load, epoch).group()].0 -= 1;
         (self.open, self.writes) = (self.open - 1, self.writes - usize::from(load.write));
-        if load.widened_from.is_some() && (reply.is_failure(result) || result_size(result) >= LARGE_VALUE) {
+        if load.widened_from.is_some()
+            && (reply.is_failure(result) || result_size(result) >= LARGE_VALUE * load.values())
+        {
             // Its own shard may be available. And the replies of cross-shard requests pass through a log.
             self.widening = Widening::default();
         }
         if load.write && reply.is_failure(result) {
             match result {
                 ClientResult::NotApplied(Refusal::AfterFailure) => self.note_drop(Order::shard_of(load, epoch)),
+                ClientResult::Mixed(_) if load.spans_shards() && !result.breaks_chain() => self.note_drop(None),
                 _ => self.fail(Order::shard_of(load, epoch)),
             }
         }

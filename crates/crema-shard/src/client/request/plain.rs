@@ -3,6 +3,7 @@
 use super::load::Load;
 use crema_core::Slot;
 use crema_core::command::Format;
+use crema_core::operation::cross_shard::Link;
 use crema_core::resp::encode::Proto;
 
 /// A command that a run can take. Its operation is in the buffer that [`super::Routing::plain`] has got.
@@ -15,6 +16,8 @@ pub struct RunCommand {
     pub(super) has_messages: bool,
     pub(super) proto: Proto,
     pub(super) call: Call,
+    /// Of a run that spans shards.
+    pub(super) link: Link,
 }
 
 /// What the reply of a command in a run depends on.

@@ -23,7 +23,9 @@ use crema_core::operation::message::Message;
 use crema_core::operation::script::{CountFunctions, HasScript};
 use crema_core::resp::encode::Proto;
 use crema_core::syntax::{self, OwnedArgs};
-use crema_core::version::{ATOMIC_COUNT_VERSION, CROSS_SHARD_VERSION, FULL_REPLY_VERSION, LARGE_VERSION, RUN_VERSION};
+use crema_core::version::{
+    ATOMIC_COUNT_VERSION, CROSS_SHARD_VERSION, FULL_REPLY_VERSION, LARGE_VERSION, RUN_VERSION, SPANNING_RUN_VERSION,
+};
 use crema_core::{
     CodecError, KeyRef, MonoTime, Op, OpsRef, Reply, Run, ShardId, Slot, SlotRange, encode_each, encode_ops, slots_of,
 };
@@ -317,13 +319,32 @@ impl<'v> Routing<'v> {
             Parsed::Each(ops) if ops.len() == 1 && row.format == Format::Sum => (&ops[0], Format::Plain),
             _ => return None,
         };
-        let Place::Shard(slot) = self.place_of(command, op) else { return None };
+        let (slot, spans) = match self.place_of(command, op) {
+            Place::Shard(slot) => (slot, false),
+            Place::Widened(slot) if self.spans_runs() => (slot, true),
+            Place::Widened(_) | Place::CrossShard(_) => return None,
+        };
         let shard = self.view.shard_of(slot).filter(|_| self.allows_runs() && !row.has(BLOCKING))?;
         let (growth, load) = (Run::of(op, buffer)?.growth, Load::of(std::slice::from_ref(op), Some(shard)));
         let (class, answers_values) = (Calls::ALONE.and(command).class(), load.answers_values || !load.write);
         let load = Load { class, answers_values, run_commands: 1, run_values: answers_values.into(), ..load };
         let call = Call { name: row.name, format, is_write: load.write };
-        Some(RunCommand { load, slot, growth, has_messages: false, proto: command.caller.proto, call })
+        let (load, link) = match spans {
+            // Alone, it fails at once, and no other command shares its fate.
+            true if self.view.shard(shard)?.down.is_some() => return None,
+            true => (
+                Load { to: Some(Destination::CrossShard), widened_from: Some(shard), ..load },
+                self.pipeline.link(load),
+            ),
+            false => (load, Link::None),
+        };
+        Some(RunCommand { load, slot, growth, has_messages: false, proto: command.caller.proto, call, link })
+    }
+
+    /// Whether the next batchable command joins a run whatever its shard, also if it is a read.
+    #[inline]
+    pub fn spans_runs(&self) -> bool {
+        self.pipeline.widens && self.allows_cross_shard() && self.view.cluster_version >= SPANNING_RUN_VERSION
     }
 
     /// The same for an encoded [`crate::NodeRequest::Publish`] that follows writes to this shard. The leader sends it.
@@ -339,7 +360,7 @@ impl<'v> Routing<'v> {
         let Run { growth, has_messages, .. } = Run::of(&op, buffer)?;
         let load = Load { class: Class::SEVERAL_CALLS, run_commands: 1, ..Load::of(&[op], Some(shard)) };
         let call = Call { name: command.row.name, format: Format::Plain, is_write: true };
-        Some(RunCommand { load, slot, growth, has_messages, proto: command.caller.proto, call })
+        Some(RunCommand { load, slot, growth, has_messages, proto: command.caller.proto, call, link: Link::None })
     }
 
     #[inline]

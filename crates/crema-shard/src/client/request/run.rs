@@ -1,4 +1,4 @@
-//! The plain commands of a connection that follow each other at one shard become one request. See `docs/design/runs.md`.
+//! The plain commands of a connection that follow each other become one request. See `docs/design/runs.md`.
 
 use super::load::Load;
 use super::order::Arrival;
@@ -7,6 +7,7 @@ use super::plan::{Planned, Request};
 use super::reply::Pending;
 use crate::input::Target;
 use crema_core::Run;
+use crema_core::operation::cross_shard::CrossShard;
 
 /// More would delay the first replies of a long pipeline.
 const MOST_COMMANDS: u8 = 128;
@@ -72,6 +73,9 @@ impl RunBuilder {
             Some((head, Arrival { load, .. })) => {
                 (head.growth, *load) = (head.growth + plain.growth, load.and(plain.load));
                 head.has_messages |= plain.has_messages;
+                if plain.load.write {
+                    head.link = plain.link;
+                }
                 self.later.push(plain.call);
             }
             None => self.head = Some((*plain, Arrival { may_delay: false, ..*arrival })),
@@ -81,9 +85,10 @@ impl RunBuilder {
     /// Afterwards it has no command.
     #[inline]
     pub(super) fn finish(&mut self) -> Option<(Planned, Arrival)> {
-        let (RunCommand { slot, growth, has_messages, proto, call, .. }, arrival @ Arrival { load, .. }) =
+        let (RunCommand { slot, growth, has_messages, proto, call, link, .. }, arrival @ Arrival { load, .. }) =
             self.head.take()?;
         let ops = Run { count: load.run_commands.into(), growth, has_messages, ops: &self.ops }.request();
+        let ops = if load.spans_shards() { CrossShard::wrap(None, link, ops).expect("a run is small") } else { ops };
         let reply = Pending::of_run(call, &self.later, proto, ops.len());
         self.ops.clear();
         self.later.clear();

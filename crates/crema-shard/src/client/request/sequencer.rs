@@ -144,6 +144,9 @@ impl Sequencer {
     pub fn join(&mut self, plain: &RunCommand, op: &[u8], arrival: &Arrival, epoch: Epoch) -> bool {
         let is_first = self.run.load().is_none();
         self.run.push(plain, op, arrival);
+        if plain.load.spans_shards() {
+            self.between_shards.count_change_of_shard(plain.load, arrival.rule, epoch, !is_first);
+        }
         !is_first
             || arrival.position >= self.between_shards.refusals_end()
                 && !self.between_shards.delays(arrival.rule, arrival.load, epoch)
