@@ -306,6 +306,7 @@ fn entries() -> Vec<(&'static str, Bytes)> {
         ("Release", OfferEntry::Release(vec![offer().source]).encode()),
         ("Prepare", Step::Prepare(JOB, Effects(&effects())).encode(at, -300)),
         ("Decide", decide(at)),
+        ("Narrow", Step::Narrow(JOB).encode(at, -300)),
         ("Finish", Step::Finish(JOB, true).encode(at, -300)),
         ("Chunk", LargeEntry::new(Bytes::from_static(b"head"), vec![0; 300].into()).next().expect("a chunk")),
     ]

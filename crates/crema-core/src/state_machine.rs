@@ -37,6 +37,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 mod commits;
+mod in_doubt;
 mod jobs;
 mod long;
 mod memory;
@@ -219,6 +220,7 @@ impl StateMachine {
             | EntryBody::Seal(_)
             | EntryBody::Merge(_)
                 if is_frozen => {}
+            EntryBody::UseVersion(_) if !self.extras.in_doubt.is_empty() => {}
             EntryBody::Batch(requests) => {
                 self.wall_offset = entry.wall_offset;
                 result.reads = requests.iter().filter(|request| request.ops.is_single_read()).count();

@@ -173,6 +173,7 @@ pub(super) fn answers() -> impl IntoIterator<Item = (String, Answer)> {
         used: 300,
         limits: MemoryLimits { max_bytes: 1 << 30, policy: LimitPolicy::Refuse },
         reserve: Reserve { headroom: 300, ceiling: 1 << 30, is_disk_full: false },
+        has_key_locks: false,
     };
     let reports = each_variant![
         TxnReport::GlobalLock {},
@@ -182,6 +183,7 @@ pub(super) fn answers() -> impl IntoIterator<Item = (String, Answer)> {
         TxnReport::Failed {},
         TxnReport::Outcome { participant: SHARD, has_committed: true },
         TxnReport::LockedAfter { 0: Box::new(held), 1: crema_core::extras::script_clock::ScriptClock(1 << 50) },
+        TxnReport::LockedInDoubt { 0: Box::new(held), 1: Default::default(), 2: vec![JOB] },
         TxnReport::Wanted { 0: 7 },
         TxnReport::OfferLogged { 0: LogIndex(300) },
         TxnReport::Appended { replica: ReplicaId(3), term: Term(4), index: LogIndex(300) },

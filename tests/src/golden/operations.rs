@@ -182,6 +182,10 @@ pub(super) fn operations() -> Vec<(String, Op<'static>)> {
     add("AllKeys".to_owned(), crema_core::operation::keyspace::AllKeys { db: 3, pattern: b"k*", visible }.into());
     let run = crema_core::Run { count: 2, growth: 300, has_messages: false, ops: [&ops[1..]; 2].concat().leak() };
     add("Run".to_owned(), run.into());
+    add(
+        "KeyLocks".to_owned(),
+        crema_core::operation::key_locks::KeyLocks { slot: key.slot, growth: 300, read: &[7; 8] }.into(),
+    );
     add("GetChanged".to_owned(), crema_core::operation::string::GetChanged::unless_equal(key, b"v").into());
     add("IdleTime".to_owned(), crema_core::operation::inspect::IdleTime { key }.into());
     add("Touch".to_owned(), crema_core::operation::inspect::Touch { key }.into());

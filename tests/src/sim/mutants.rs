@@ -260,8 +260,12 @@ pub const HUNTS: [Hunt; 79] = [
 ];
 
 /// Random faults seldom meet these. A scenario or a schedule finds each.
-pub const IN_SCENARIOS: [Mutant; 67] = [
+pub const IN_SCENARIOS: [Mutant; 71] = [
     Mutant::SilentMessageLoss,
+    Mutant::OutcomeOverwritten,
+    Mutant::DoubtEndsAtNewTime,
+    Mutant::LockedKeyRemoved,
+    Mutant::ReadKeysUnlocked,
     Mutant::RunPassesDrop,
     Mutant::BlindWriteUnseen,
     Mutant::RunIgnoresMemory,

@@ -96,6 +96,14 @@ pub enum Mutant {
     DropHaltsNothing,
     /// A new leader does not report the messages that the last one has not delivered.
     SilentMessageLoss,
+    /// A coordinator forgets an outcome that a participant still lacks.
+    OutcomeOverwritten,
+    /// The effects of a transaction in doubt use the time of their `Finish`.
+    DoubtEndsAtNewTime,
+    /// Expiry and eviction remove the keys of a transaction in doubt.
+    LockedKeyRemoved,
+    /// A write changes a key that a transaction in doubt has read.
+    ReadKeysUnlocked,
     /// A run that spans shards writes behind a dropped command.
     RunPassesDrop,
     /// A later command of the same transaction misses a blind write.
@@ -302,7 +310,7 @@ pub enum Mutant {
 
 impl Mutant {
     /// All faults.
-    pub const ALL: [Mutant; 146] = [
+    pub const ALL: [Mutant; 150] = [
         Mutant::AckBeforeApply,
         Mutant::ReusedReadContext,
         Mutant::PersistAfterSend,
@@ -348,6 +356,10 @@ impl Mutant {
         Mutant::WriteAfterDrop,
         Mutant::DropHaltsNothing,
         Mutant::SilentMessageLoss,
+        Mutant::OutcomeOverwritten,
+        Mutant::DoubtEndsAtNewTime,
+        Mutant::LockedKeyRemoved,
+        Mutant::ReadKeysUnlocked,
         Mutant::RunPassesDrop,
         Mutant::BlindWriteUnseen,
         Mutant::RunIgnoresMemory,

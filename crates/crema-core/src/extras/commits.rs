@@ -1,6 +1,7 @@
 //! What a shard keeps of the commits over several shards. See `docs/design/transactions.md`.
 
 use super::part::{ItemKind, Part, Saved};
+use crate::error::{OpError, Unavailable};
 use crate::ids::{Epoch, SessionId, ShardId, Term};
 use crate::limits::MAX_UPLOAD_BYTES;
 use crate::slot::SLOT_COUNT;
@@ -30,6 +31,13 @@ pub struct TxnId {
     pub number: u64,
 }
 
+impl TxnId {
+    /// For a request that needs its outcome, while its coordinator is down.
+    pub fn error(self) -> OpError {
+        OpError::Unavailable { shard: self.coordinator, why: Unavailable::NoMajority }
+    }
+}
+
 /// A job whose outcome the shard does not know yet.
 #[derive(Debug)]
 pub(crate) struct Prepared {
@@ -50,8 +58,8 @@ impl Prepared {
 pub(crate) struct Commits {
     /// As a participant.
     pub(crate) prepared: Option<Prepared>,
-    /// As a coordinator: the last committed job of each participant. A participant prepares no further job before it has
-    /// finished this one, so it never needs an earlier outcome.
+    /// As a coordinator: the last committed job of each participant. It prepares no further job there before the
+    /// participant has finished this one, so that never needs an earlier outcome.
     pub(crate) decided: BTreeMap<ShardId, TxnId>,
     /// The same from the coordinators that it has absorbed.
     pub(crate) inherited: BTreeSet<(ShardId, TxnId)>,

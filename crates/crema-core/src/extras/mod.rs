@@ -5,6 +5,7 @@
 pub mod author;
 pub mod changes;
 pub mod commits;
+pub mod in_doubt;
 pub(crate) mod last_message;
 pub(crate) mod notices;
 pub mod offers;
@@ -165,4 +166,5 @@ extras! {
     script_clock: script_clock::ScriptClock,
     offers: offers::Offers,
     last_message: last_message::LastMessage,
+    in_doubt: in_doubt::InDoubt,
 }

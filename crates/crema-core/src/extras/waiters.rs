@@ -25,6 +25,8 @@ const MAX_COMMANDS_BYTES: usize = 32 * 1024 * 1024;
 /// The last reply may exceed it.
 const MAX_HELD_BYTES: usize = 64 * 1024 * 1024;
 const MAX_LEASES: usize = 1024;
+/// See [`Waiters::orphan`].
+const NO_PROCESS: u64 = u64::MAX;
 /// Least time between two tries of a node's waiters for idle entries.
 const CLAIM_PERIOD_MS: u64 = 250;
 /// Accounted bytes of a place in a queue, without its key.
@@ -303,6 +305,14 @@ impl Waiters {
         self.put_at(id, self.last_order, waiter);
     }
 
+    /// Moves a waiter to a lease that no node renews. So the leader ends it as soon as it can.
+    pub(crate) fn orphan(&mut self, id: WaiterId, position: Position, now: LogTime) {
+        if let Some(waiter) = self.remove(id) {
+            self.lease(NO_PROCESS, position, now);
+            self.put(WaiterId { process: NO_PROCESS, number: self.last_order }, waiter);
+        }
+    }
+
     fn put_at(&mut self, id: WaiterId, order: u64, waiter: Waiter) {
         self.remove(id);
         for (key, queue) in waiter.places() {
@@ -393,6 +403,13 @@ impl Waiters {
 
     // ---- ready keys ----------------------------------------------------------------------------------------------
 
+    /// Each waiter gets another try.
+    pub(crate) fn wake_all(&mut self) {
+        for (queues, db) in self.queues.clone().iter().zip(0..) {
+            queues.keys().for_each(|key| self.mark_ready(db, key.clone()));
+        }
+    }
+
     #[inline]
     pub(crate) fn wait_for(&self, db: u8, key: &[u8]) -> bool {
         self.waiting > 0 && self.queues[usize::from(db)].contains_key(key)
@@ -482,7 +499,9 @@ impl Part for Waiters {
         let mut item = &item[..];
         match take(&mut item).ok()? {
             Item::LastOrder(order) => self.last_order = order,
-            Item::Lease(process, lease) if self.leases.len() < MAX_LEASES => _ = self.leases.insert(process, lease),
+            Item::Lease(process, lease) if self.leases.len() < MAX_LEASES || process == NO_PROCESS => {
+                _ = self.leases.insert(process, lease)
+            }
             Item::Ready(Ready { db, key, tried: None }) if db < DATABASES => self.mark_ready(db, key),
             Item::Ready(ready) if ready.db < DATABASES && self.ready.is_empty() => self.ready.push_back(ready),
             Item::Waiter(id, order, waiter)

@@ -96,8 +96,15 @@ impl WriteSet {
         let mut elsewhere = Vec::new();
         for export in exports {
             let (owner, lead) = self.lead_of(export.key)?;
-            let here =
-                self.members.borrow_mut().touch(owner).write_set.as_mut().map(|write_set| write_set.export(export));
+            let members = &mut *self.members.borrow_mut();
+            let member = members.touch(owner);
+            member.note_keys(&export.into(), false, self.hash_seed);
+            // Only the operation checks the locks of keys.
+            let here = member
+                .write_set
+                .as_mut()
+                .filter(|_| !member.locked.has_key_locks)
+                .map(|write_set| write_set.export(export));
             match here {
                 Some(copy) => {
                     let bytes = copy.as_ref().map_or(0, Copied::own_bytes);

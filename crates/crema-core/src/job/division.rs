@@ -8,7 +8,7 @@
 //! The shards are independent, so each takes its commands in one pass, and all on other nodes share one round trip.
 
 use super::JobRequest;
-use super::members::{Answer, Member, Members, Question, Shards, TxnStart};
+use super::members::{Answer, Member, Members, OWN_SHARD, Question, Shards, TxnStart};
 use super::shard_write_set::{ShardWriteSet, work_of_write};
 use crate::extras::author::Author;
 use crate::extras::session::Forecast;
@@ -145,6 +145,7 @@ impl<'r> Division<'r> {
                 || planted(Mutant::RunIgnoresMemory)
         };
         for (member, part) in members.all.iter_mut().zip(&parts) {
+            member.blind_bytes = part.blind_bytes;
             if let Some(write_set) = &mut member.write_set {
                 self.execute_here(write_set, &part.executed, &mut spent)?;
             }
@@ -152,9 +153,11 @@ impl<'r> Division<'r> {
         fits(members).then_some(())?;
         self.execute_elsewhere(members, &parts, shards, &mut spent)?;
         fits(members).then_some(())?;
+        let seed = members.all[OWN_SHARD].write_set.as_ref()?.overlay.base().seed();
         for command in &self.commands {
             let member = &mut members.all[command.member];
             member.is_used = true;
+            member.note_keys(&command.op, command.work > 0, seed);
             if command.work > 0 {
                 member.name_author(command.author);
                 member.effects.extend_from_slice(command.encoded);
@@ -172,6 +175,7 @@ impl<'r> Division<'r> {
             let (locked, part) = (&members.all[command.member].locked, &mut parts[command.member]);
             if let Op::Set(set) = &command.op
                 && (!is_read[usize::from(set.key.slot.0)] || planted(Mutant::BlindWriteUnseen))
+                && !locked.has_key_locks
                 && let Some(bytes) = set.blind_bytes(EntryTime::new(locked.stamp, locked.wall_offset))
             {
                 part.blind_bytes += bytes + locked.limits.bytes_per_key();

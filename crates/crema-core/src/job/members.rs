@@ -17,7 +17,9 @@ use crate::ids::ShardId;
 use crate::limits::MemoryLimits;
 use crate::operation::Op;
 use crate::operation::change_feed::SetAuthor;
+use crate::operation::key_locks::{KeyLocks, MAX_READ_BYTES};
 use crate::slot::{Slot, SlotRange};
+use crate::store::key_hash;
 use crate::time::{LogTime, MonoTime};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -88,6 +90,9 @@ pub struct LockedShard {
     pub limits: MemoryLimits,
     /// What it can get beyond them.
     pub reserve: Reserve,
+    /// Whether a transaction in doubt locks some of its keys. The report of the lock names those transactions.
+    #[serde(skip)]
+    pub has_key_locks: bool,
 }
 
 /// What a job knows about the times of its scripts.
@@ -160,6 +165,10 @@ pub(super) struct Member {
     pub(super) work: usize,
     /// Bytes of a write set on another node.
     pub(super) used_elsewhere: u64,
+    /// For [`KeyLocks::read`]. `None` if the job depends on more than some keys.
+    read: Option<Vec<u8>>,
+    /// The most memory of the effects that no write set has executed.
+    pub(super) blind_bytes: u64,
     /// Whether the job has read or written it.
     pub(super) is_used: bool,
     /// Bytes of the shard and of `effects` before the present request, if this has used the shard.
@@ -177,8 +186,27 @@ impl Member {
             author: None,
             work: 0,
             used_elsewhere: locked.used,
+            read: Some(Vec::new()),
+            blind_bytes: 0,
             is_used: false,
             before: None,
+        }
+    }
+
+    /// Call this for each executed operation. `seed` is that of the hashes of keys.
+    #[inline]
+    pub(super) fn note_keys(&mut self, op: &Op<'_>, is_effect: bool, seed: u64) {
+        if let Some(read) = self.read.as_mut().filter(|_| !is_effect) {
+            op.keys().for_each(|key| read.extend_from_slice(&key_hash(seed, key.db, key.bytes).to_le_bytes()));
+        }
+        self.read.take_if(|read| read.len() > MAX_READ_BYTES || !op.needs_only_its_keys());
+    }
+
+    /// Lets its effects say which keys they depend on, if that is all.
+    pub(super) fn add_key_locks(&mut self) {
+        let growth = (self.used() + self.blind_bytes).saturating_sub(self.locked.used);
+        if let (Some(read), Ok(growth)) = (&self.read, growth.try_into()) {
+            self.effects = KeyLocks { slot: Slot(self.locked.range.start), growth, read }.before(&self.effects);
         }
     }
 
@@ -212,11 +240,12 @@ impl Members {
         let (position, range, used, limits) =
             (own_shard.position, own_shard.range(), own_shard.used(), own_shard.limits());
         let (stamp, wall_offset) = (own_shard.time.log_time, own_shard.time.wall_offset);
-        let locked = LockedShard { position, range, stamp, wall_offset, used, limits, reserve };
+        let has_key_locks = !own_shard.extras.in_doubt.is_empty();
+        let locked = LockedShard { position, range, stamp, wall_offset, used, limits, reserve, has_key_locks };
         let by_slot = [(range.start, (range.end, Ok(OWN_SHARD)))].into();
         let times = LockTimes { script_clock: own_shard.extras.script_clock, ..LockTimes::default() };
-        // Only the host needs the id of the job's own shard.
-        let all = vec![Member::new(ShardId::default(), locked, times, Some(own_shard))];
+        // Only the host needs the id of the job's own shard. That shard is never in doubt about the job.
+        let all = vec![Member { read: None, ..Member::new(ShardId::default(), locked, times, Some(own_shard)) }];
         Members { all, touched: Vec::new(), by_slot, has_unavailable: false }
     }
 

@@ -28,7 +28,7 @@ use crate::operation::script::RunScript;
 use crate::operation::{Effects, Op};
 use crate::reply::{Reply, RunRepliesBuilder};
 use crate::slot::{Slot, SlotRange};
-use crate::version::SPECULATION_VERSION;
+use crate::version::{KEY_LOCK_VERSION, SPECULATION_VERSION};
 use bytes::{Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
 use std::rc::Rc;
@@ -225,13 +225,21 @@ fn attempt(start: TxnStart, requests: &[JobRequest], mut runner: Runner<'_>, fir
     }
     let (time, mut result, members) = (write_set.time(), runner.result, &mut *write_set.members.borrow_mut());
     result.offers = write_set.offering.take().offers;
-    // The copies below can use their memory.
-    members.all.iter_mut().for_each(|member| member.write_set = None);
-    for member in members.all.iter_mut().filter(|member| write_set.is_long(member.work, member.effects.len())) {
-        member.effects = Long::wrap_effects(&member.effects, Slot(member.locked.range.start));
+    for member in &mut members.all {
+        // The copies below can use its memory.
+        (member.used_elsewhere, member.write_set) = (member.used(), None);
     }
-    for member in members.all.iter_mut().skip(OWN_SHARD + 1) {
-        if member.is_used && !(member.effects.is_empty() && planted(Mutant::ReaderReleasedEarly)) {
+    let may_narrow = write_set.version.at_least(KEY_LOCK_VERSION) && result.offers.is_empty();
+    for (number, member) in members.all.iter_mut().enumerate() {
+        let prepares = number != OWN_SHARD
+            && member.is_used
+            && !(member.effects.is_empty() && planted(Mutant::ReaderReleasedEarly));
+        if write_set.is_long(member.work, member.effects.len()) {
+            member.effects = Long::wrap_effects(&member.effects, Slot(member.locked.range.start));
+        } else if prepares && may_narrow {
+            member.add_key_locks();
+        }
+        if prepares {
             result.shares.push(Share { shard: member.shard, effects: std::mem::take(&mut member.effects).into() });
         }
     }

@@ -70,6 +70,8 @@ pub struct WriteSet {
     pub(super) version: LogVersion,
     /// Most bytes of the replies of one request.
     pub(super) max_bytes: usize,
+    /// Of the keys of all shards.
+    pub(super) hash_seed: u64,
 }
 
 #[derive(Default)]
@@ -252,6 +254,7 @@ impl WriteSet {
         let (exceeded, reach, tally, memory, script_times, offering) = Default::default();
         let (version, max_bytes) = (own_shard.extras.version, own_shard.extras.max_reply_bytes());
         WriteSet {
+            hash_seed: own_shard.overlay.base().seed(),
             members: Members::new(own_shard, reserve).into(),
             shards,
             speculation,
@@ -483,6 +486,7 @@ impl WriteSet {
 
     #[inline]
     fn record(&self, member: &mut Member, op: Op<'_>, work: usize) {
+        member.note_keys(&op, work > 0, self.hash_seed);
         if work > 0 {
             let before = member.effects.len();
             member.name_author(self.author.get());

@@ -25,6 +25,7 @@
 //! | 14 split, 16 merge | a [`Split`], or a [`Merge`] |
 //! | 15 seal | job |
 //! | 17 offer | an [`OfferEntry`] |
+//! | 18 narrow | a [`Step`], too |
 
 use super::chunks::{Chunk, KIND_CHUNK, LargeEntry};
 use super::commit::{self, Step};

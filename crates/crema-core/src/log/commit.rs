@@ -5,6 +5,7 @@
 //! | 10 prepare | job, effects |
 //! | 11 decide | job, participants, broken chains, effects, number of requests, then each: tag, encoded outcome or nothing |
 //! | 12 finish | job, whether it has committed |
+//! | 18 narrow | job; needs cluster version 17 |
 
 use crate::error::CodecError;
 use crate::extras::commits::{Chain, TxnId};
@@ -21,6 +22,7 @@ use bytes::Bytes;
 const KIND_PREPARE: u8 = 10;
 const KIND_DECIDE: u8 = 11;
 const KIND_FINISH: u8 = 12;
+const KIND_NARROW: u8 = 18;
 
 /// What such an entry does.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -31,6 +33,8 @@ pub enum Step<'a> {
     Decide(Decision<'a>),
     /// A participant applies its effects if the job has committed, or else drops them.
     Finish(TxnId, bool),
+    /// A prepared participant locks only the keys of the job from now on.
+    Narrow(TxnId),
 }
 
 /// See [`Step::Decide`].
@@ -54,6 +58,7 @@ impl Step<'_> {
             Step::Prepare(..) => KIND_PREPARE,
             Step::Decide(_) => KIND_DECIDE,
             Step::Finish(..) => KIND_FINISH,
+            Step::Narrow(_) => KIND_NARROW,
         }
     }
 
@@ -74,6 +79,7 @@ impl Step<'_> {
                 }
             }
             Step::Finish(job, has_committed) => put(&mut out, &(job, has_committed)),
+            Step::Narrow(job) => put(&mut out, &job),
         }
         out.shrink_to_fit();
         out.into()
@@ -93,6 +99,7 @@ pub(super) fn take_step<'a>(kind: u8, rest: &mut &'a [u8]) -> Result<Step<'a>, C
             Step::Decide(Decision { job, participants, broken, effects, replies: replies.collect::<Result<_, _>>()? })
         }
         KIND_FINISH => Step::Finish(job, take(rest)?),
+        KIND_NARROW => Step::Narrow(job),
         _ => return Err(CodecError::Malformed),
     })
 }

@@ -27,6 +27,7 @@
 //! | 12 watches of one slot | from version 11 on: as kind 5, and each with its slot |
 //! | 13 changes | from version 11 on: the recorded changes of keys, several in each item (`Changes::save`) |
 //! | 14 offers | from version 11 on: offered and accepted values, then their items (`Offers::save`) |
+//! | 15 in doubt | from version 12 on: one transaction that locks only its keys in each item (`InDoubt::save`) |
 
 use crate::collection::{Garbage, ItemRun, Tree};
 use crate::error::{CodecError, CorruptSnapshot};

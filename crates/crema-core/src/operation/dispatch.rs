@@ -128,6 +128,7 @@ macro_rules! operations {
             }
 
             pub(crate) fn execute(&self, state: &mut State<'_>, budget: &mut Budget) -> Result<Reply, OpError> {
+                state.view().check_locks(self)?;
                 let result = match self {
                     $(Op::$name(op) => by_kind!(
                         $kind,

@@ -24,6 +24,7 @@ pub mod expiry;
 mod failure;
 pub mod hyperloglog;
 pub mod inspect;
+pub mod key_locks;
 pub mod keys;
 pub mod keyspace;
 pub mod large;

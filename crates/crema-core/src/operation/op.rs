@@ -97,6 +97,7 @@ operations! {
     82 since 17 write SetAuthor(change_feed::SetAuthor) on slot, checks nothing, returns no_value;
     83 since 17 list CountFunctions(script::CountFunctions) on slot, checks nothing, returns no_value;
     84 since 17 list GetChanged(string::GetChanged<'a>) on key, checks nothing, returns value;
+    85 since 17 list KeyLocks(key_locks::KeyLocks<'a>) on slot, checks content, returns no_value;
 }
 
 /// Wire codes from the list above.
@@ -274,12 +275,15 @@ impl<'a> Op<'a> {
         }
     }
 
-    /// Whether this error of the operation comes from a limit that Redis does not have.
+    /// Whether this error of the operation comes from a limit or a lock that Redis does not have.
     pub fn is_limit(&self, error: OpError) -> bool {
         use OpError::*;
         match (self, error) {
             (Op::SetRange(op), TooLong) => op.at.saturating_add(op.value.len() as u64) <= MAX_VALUE_BYTES as u64,
-            _ => matches!(error, TooLong | ReplyTooLarge | OutOfMemory | TooMuchWork | TooManyElements),
+            _ => matches!(
+                error,
+                TooLong | ReplyTooLarge | OutOfMemory | TooMuchWork | TooManyElements | Unavailable { .. }
+            ),
         }
     }
 

@@ -5,16 +5,18 @@
 //!   coordinator:  Decide --> own effects, sessions, and the record that participants ask for
 //! ```
 
-use super::StateMachine;
 use super::long::{Current, Source, Wait};
+use super::{StateMachine, in_doubt};
 use crate::error::CodecError;
 use crate::extras::changes::{Event, Events};
 use crate::extras::commits::{Prepared, TxnId};
+use crate::extras::in_doubt::InDoubt;
 use crate::extras::session::Verdict;
 use crate::ids::ShardId;
 use crate::log::commit::{Decision, Step, decode_reply};
 use crate::mutant::{Mutant, planted};
 use crate::operation::blocking::serving;
+use crate::operation::key_locks::KeyLocks;
 use crate::operation::large::Long;
 use crate::operation::{Effects, Op};
 use crate::reply::Outcome;
@@ -32,12 +34,23 @@ impl StateMachine {
         self.extras.commits.prepared.as_ref().map(|prepared| prepared.job)
     }
 
+    /// Whether [`Step::Narrow`] would let the shard go on.
+    pub fn can_narrow(&self, job: TxnId) -> bool {
+        in_doubt::key_locks(self, job).is_some()
+    }
+
+    /// The prepared jobs that lock only their keys.
+    #[inline]
+    pub fn in_doubt(&self) -> &InDoubt {
+        &self.extras.in_doubt
+    }
+
     /// Whether the keys may be outdated: a job that changes them may have committed.
     #[inline]
     pub fn has_prepared_effects(&self) -> bool {
         self.extras.commits.prepared.as_ref().is_some_and(|prepared| match prepared.is_seal {
             true => !planted(Mutant::SealedShardReads),
-            false => !prepared.effects.is_empty() && !planted(Mutant::ReadWhilePrepared),
+            false => !KeyLocks::of_effects(&prepared.effects).1.is_empty() && !planted(Mutant::ReadWhilePrepared),
         })
     }
 
@@ -68,7 +81,7 @@ impl StateMachine {
                 if *job == prepared.job || planted(Mutant::FinishOtherJob) =>
             {
                 if *has_committed {
-                    prepared.effects.clone()
+                    prepared.effects.slice_ref(KeyLocks::of_effects(&prepared.effects).1)
                 } else {
                     Bytes::new()
                 }
@@ -78,7 +91,15 @@ impl StateMachine {
                 current.result.outcomes = vec![Outcome::Gap; decision.replies.len()];
                 return Ok(None);
             }
-            (Step::Prepare(..), Some(_)) | (Step::Finish(..), _) => return Ok(None),
+            (Step::Narrow(job), _) => {
+                in_doubt::narrow(self, *job);
+                return Ok(None);
+            }
+            (Step::Finish(job, has_committed), None) => {
+                in_doubt::finish(self, current, *job, *has_committed);
+                return Ok(None);
+            }
+            (Step::Prepare(..) | Step::Finish(..), Some(_)) => return Ok(None),
         };
         if planted(Mutant::FinishAtNewTime) {
             self.begin_entry(current.index, stamp);

@@ -1,6 +1,7 @@
 //! The memory of a shard: what it uses, and the removal of expired and evicted keys. See `docs/design/memory.md`.
 
 use super::{Removed, StateMachine};
+use crate::extras::Extras;
 use crate::extras::changes::{Event, Events};
 use crate::ids::LogIndex;
 use crate::key::Victim;
@@ -34,7 +35,11 @@ impl StateMachine {
     pub(super) fn evict_unchanged(&mut self, victims: Victims<'_>, above: u64) {
         for (victim, digest) in victims.with_digests() {
             let is_unchanged = || digest == Some(self.table.digest_of(victim)) || planted(Mutant::BlindEviction);
-            if self.used() > above && is_unchanged() { self.evict(victim) } else { self.table.spare(victim) }
+            if self.used() > above && is_unchanged() && !is_locked(&self.extras, victim) {
+                self.evict(victim)
+            } else {
+                self.table.spare(victim)
+            }
         }
     }
 
@@ -48,6 +53,9 @@ impl StateMachine {
 
     /// Returns the number of removed keys.
     fn remove(&mut self, victim: Victim, event: Event, which: impl Fn(Entry<'_>) -> bool) -> u64 {
+        if is_locked(&self.extras, victim) {
+            return 0;
+        }
         let keys = self.table.remove(victim, which);
         for (db, key) in &keys {
             self.extras.changes.record(*db, event, key);
@@ -59,7 +67,8 @@ impl StateMachine {
     fn remove_expired_fields(&mut self, index: LogIndex, victims: Victims<'_>) {
         let time = self.time();
         let is_due = |entry: Entry<'_>| entry.first_expiry().is_some_and(|at| has_expired(at, time.cutoff().0));
-        let hashes: Vec<_> = victims.iter().flat_map(|victim| self.table.keys_of(victim, is_due)).collect();
+        let free = victims.iter().filter(|victim| !is_locked(&self.extras, *victim));
+        let hashes: Vec<_> = free.flat_map(|victim| self.table.keys_of(victim, is_due)).collect();
         for (db, key) in &hashes {
             let max = MAX_EXPIRED_FIELDS.div_ceil(hashes.len());
             self.together(true, |m| {
@@ -140,7 +149,12 @@ impl StateMachine {
     /// Each call continues after the last one and looks at about ten thousand records. There may be more while
     /// [`StateMachine::next_expiry_hint`] is before `estimate`.
     pub fn expired(&mut self, estimate: LogTime, max_records: usize) -> Vec<Victim> {
-        if estimate < self.extras.paused_until { Vec::new() } else { self.table.expired(estimate.0, max_records) }
+        if estimate < self.extras.paused_until {
+            return Vec::new();
+        }
+        // The search must get past the locked keys.
+        let found = self.table.expired(estimate.0, max_records.saturating_add(self.extras.in_doubt.keys()));
+        found.into_iter().filter(|victim| !is_locked(&self.extras, *victim)).take(max_records).collect()
     }
 
     /// When keys expire again, if PAUSEEXPIRY has stopped that.
@@ -200,4 +214,9 @@ impl StateMachine {
     pub fn forget_victims(&mut self) {
         self.table.forget_victims();
     }
+}
+
+/// The effects of a transaction in doubt need the record that they have seen.
+fn is_locked(extras: &Extras, victim: Victim) -> bool {
+    extras.in_doubt.owner(victim.hash, true).is_some() && !planted(Mutant::LockedKeyRemoved)
 }

@@ -53,9 +53,12 @@ impl StateMachine {
     }
 
     /// Whether the united state would keep the limits of a snapshot, and no other shard needs an offer of `right`.
+    /// Transactions in doubt must end first.
     pub fn has_room_for(&self, right: &StateMachine) -> bool {
         let (own, other) = (&self.extras, &right.extras);
-        (other.offers.open().len() == 0 || planted(Mutant::MergeDropsOffers))
+        own.in_doubt.is_empty()
+            && other.in_doubt.is_empty()
+            && (other.offers.open().len() == 0 || planted(Mutant::MergeDropsOffers))
             && own.waiters.has_room_for(&other.waiters)
             && own.trackers.has_room_for(&other.trackers)
             && own.commits.inherited.len() + other.commits.inherited.len() + other.commits.decided.len()

@@ -127,6 +127,9 @@ impl StateMachine {
             return ReadResult::Reply(self.wrong_slot());
         };
         let view = self.view(estimate, finalised);
+        if let Err(refusal) = check_locks(ops, view) {
+            return refusal;
+        }
         let first = ops.iter().next();
         let mut budget = match first {
             _ if !view.version.allows_large() => Budget::with(RequestLimits::REAL.plain, room),
@@ -170,6 +173,7 @@ impl StateMachine {
             return Err(ReadResult::Reply(self.wrong_slot()));
         };
         let view = self.view(estimate, finalised);
+        check_locks(ops, view)?;
         let (mut copies, mut versions, mut keys) = (Overlay::for_copies(), Vec::new(), 0);
         for op in ops.iter() {
             if let Op::Version(Version { key }) = op {
@@ -227,6 +231,15 @@ impl StateMachine {
             Ok(changed.map_or(Reply::Nil, |index| Reply::Int((index.0 * 2 + u64::from(entry.is_some())) as i64)))
         })
     }
+}
+
+/// One key in doubt refuses the whole read.
+#[inline]
+fn check_locks(ops: OpsRef<'_>, view: View<'_>) -> Result<(), ReadResult> {
+    if view.extras.in_doubt.is_empty() {
+        return Ok(());
+    }
+    ops.iter().try_for_each(|op| view.check_locks(&op)).map_err(|error| ReadResult::Reply(Reply::Error(error)))
 }
 
 /// Fails with the error of a limit only if the budget is short. Otherwise that is the reply of one operation.

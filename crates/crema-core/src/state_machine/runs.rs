@@ -26,6 +26,8 @@ use bytes::Bytes;
 enum Stop<'a> {
     NoRoomForReplies,
     NeedsMemory(u64),
+    /// It needs a key of a transaction in doubt.
+    Locked(OpError),
     /// With its encoded operation.
     Long(&'a [u8]),
 }
@@ -43,6 +45,11 @@ pub(super) fn apply(
     match stop {
         Some(Stop::Long(op)) if replies.count == 0 => return Err(Source::Block(Bytes::from([&[1], op].concat()))),
         Some(Stop::NeedsMemory(bytes)) => current.result.need_memory.push((tag.after(replies.count), bytes)),
+        // As the only reply, it halts the session.
+        Some(Stop::Locked(error)) if replies.count == 0 => {
+            machine.end_request(current, tag, None, Ok(Reply::Error(error)));
+            return Ok(());
+        }
         _ => {}
     }
     current.result.further_commands += replies.count.saturating_sub(1) as usize;
@@ -99,6 +106,7 @@ fn execute<'a>(
             current.room = room;
             Err(Stop::Long(encoded))
         }
+        Ok(Reply::Error(error @ OpError::Unavailable { .. })) => Err(Stop::Locked(error)),
         Ok(Reply::Ok) if matches!(op, Op::Message(_)) => {
             Ok(Reply::Receivers { index: current.index, position: machine.extras.messages.len() as u32 - 1 })
         }

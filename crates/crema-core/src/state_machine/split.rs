@@ -23,6 +23,7 @@ impl StateMachine {
     pub fn allows(&self, split: &Split) -> bool {
         self.version().at_least(SPLIT_VERSION)
             && Some(split.number) == self.splits().count().checked_add(1)
+            && self.extras.in_doubt.is_empty()
             && split.range.end == self.range.end
             && self.range.can_split_at(Slot(split.range.start))
     }

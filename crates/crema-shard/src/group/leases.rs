@@ -206,7 +206,8 @@ impl Leases<'_> {
         let until = self.own.follower_lease.publish_tail(self.raft, self.state, now.mono).or(own);
         let Some(machine) = self.state.machine.data() else { return };
         machine.published().set_has_lease(own.is_some() || self.own.follower_lease.is_held());
-        match until.filter(|_| caches_are_current && !machine.has_prepared_effects() && !machine.hides_keys()) {
+        let may_be_outdated = machine.has_prepared_effects() || machine.in_doubt().writer().is_some();
+        match until.filter(|_| caches_are_current && !may_be_outdated && !machine.hides_keys()) {
             Some(until) => {
                 let running = self.state.clock.running();
                 machine.published().set_clock_is_coarse(self.own.follower_lease.has_coarse_clock());

@@ -49,7 +49,7 @@ impl Transactions {
         of_offers.into_iter().flatten().for_each(|(shard, job, step)| shards.send(shard, job, step));
         self.merging.tick(shards, is_backing_up, now);
         self.coordinators.tick(shards, now);
-        outcomes::ask_coordinators(shards, now.mono);
+        outcomes::ask_coordinators(shards, now);
     }
 
     pub(super) fn take_question(&mut self, cx: &mut Context, slots: &SlotMap, now: Now, id: JobId, question: Question) {
@@ -68,7 +68,7 @@ impl Transactions {
         let shards = &mut OwnShards { cx, slots };
         match report {
             TxnReport::Outcome { participant, has_committed } => {
-                outcomes::take(shards, participant, job, has_committed)
+                outcomes::take(shards, participant, job, has_committed, now)
             }
             report if self.coordinators.runs(job) => self.coordinators.take_report(job, shard, report, now),
             TxnReport::GlobalLock if self.merging.take_global_lock(job) => {}

@@ -204,7 +204,9 @@ impl Reading {
             return self.awaiting_room.push(read);
         }
         if read.ops.is_empty() {
-            let index = Outcome::Reply(Reply::Int(group.applied().0 as i64));
+            // With keys in doubt, no index makes a replica current.
+            let refusal = machine.in_doubt().writer().map(|job| Reply::Error(job.error()));
+            let index = Outcome::Reply(refusal.unwrap_or(Reply::Int(group.applied().0 as i64)));
             return out.host.answers.push((shard, read.ticket, Answer::Outcome(index)));
         }
         debug_assert!(OpsRef::parse(&read.ops).is_ok_and(|ops| !ops.is_write()));

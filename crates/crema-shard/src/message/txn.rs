@@ -111,12 +111,18 @@ pub enum TxnReport {
     },
     /// The entry of a [`TxnStep::LogOffer`] with this index is applied.
     OfferLogged(LogIndex),
+    /// As [`TxnReport::LockedAfter`], from a shard that lacks the outcomes of these jobs. Needs cluster version 17.
+    LockedInDoubt(Box<LockedShard>, ScriptClock, Vec<TxnId>),
 }
 
 impl TxnReport {
     /// Reports a lock.
-    pub(crate) fn locked(locked: LockedShard, clock: ScriptClock) -> TxnReport {
+    pub(crate) fn locked(locked: LockedShard, machine: &crema_core::StateMachine) -> TxnReport {
+        let clock = machine.script_clock();
         match clock == ScriptClock::default() {
+            _ if locked.has_key_locks => {
+                TxnReport::LockedInDoubt(Box::new(locked), clock, machine.in_doubt().jobs().collect())
+            }
             true => TxnReport::Locked(Box::new(locked)),
             false => TxnReport::LockedAfter(Box::new(locked), clock),
         }

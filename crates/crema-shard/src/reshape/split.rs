@@ -30,7 +30,8 @@ impl WantedSplit {
         wanted: (Intent, Split),
         now: Now,
     ) {
-        let is_next = group.data().is_some_and(|data| data.splits().count() + 1 == wanted.1.number);
+        let is_next =
+            group.data().is_some_and(|data| data.splits().count() + 1 == wanted.1.number && data.in_doubt().is_empty());
         if is_next && group.raft().leads_with_all_applied() && group.raft().is_settled() && !leader.is_reshaping(group)
         {
             group.raft_mut().wake();

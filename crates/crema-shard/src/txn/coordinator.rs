@@ -118,6 +118,8 @@ struct Member {
     steps: u32,
     /// See [`TxnReport::Appended`].
     appended: Option<(ReplicaId, Term, LogIndex)>,
+    /// See [`TxnReport::LockedInDoubt`].
+    in_doubt: Vec<TxnId>,
 }
 
 /// The attempt cannot commit.
@@ -277,6 +279,11 @@ impl Coordinator {
             }
             (_, TxnReport::LockedAfter(locked, clock), Some(member)) => {
                 attempt.has_failed |= !member.take_lock(*locked, clock, now.mono);
+            }
+            (_, TxnReport::LockedInDoubt(locked, clock, jobs), Some(member)) => {
+                attempt.has_failed |=
+                    !member.take_lock(LockedShard { has_key_locks: true, ..*locked }, clock, now.mono);
+                member.in_doubt = jobs;
             }
             (Phase::Running(_, Waiting::Execute(all)), TxnReport::Executed { number, result }, Some(member))
                 if number == member.steps =>
@@ -525,7 +532,7 @@ impl Coordinator {
         self.needs.extend(cross_shard.needs);
         // Making room takes some ticks.
         self.late = self.needs.keys().copied().collect();
-        if result.requests == 0 {
+        if result.requests == 0 || attempt.send_missing_outcomes(node) {
             return Err(Abort);
         }
         attempt.release_global_lock(node);
@@ -590,6 +597,18 @@ impl Attempt {
         for shard in self.members.keys().filter(|shard| !has_committed || **shard != self.job.coordinator) {
             node.send(*shard, self.job, TxnStep::Finish { has_committed });
         }
+    }
+
+    /// Returns whether a member lacks a commit of this shard. The decision would overwrite its record.
+    fn send_missing_outcomes(&self, node: &mut impl Shards) -> bool {
+        let own = node
+            .group(self.job.coordinator)
+            .and_then(|group| group.data())
+            .filter(|_| !planted(Mutant::OutcomeOverwritten));
+        let all = self.members.iter().flat_map(|(shard, member)| member.in_doubt.iter().map(|job| (*shard, *job)));
+        let missing = Vec::from_iter(all.filter(|(shard, job)| own.is_some_and(|own| own.has_committed(*job, *shard))));
+        missing.iter().for_each(|(shard, job)| node.send(*shard, *job, TxnStep::Finish { has_committed: true }));
+        !missing.is_empty()
     }
 
     /// Whether it waits for a lock while a lower rank waits for one of its own.

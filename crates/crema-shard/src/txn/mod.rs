@@ -78,6 +78,7 @@ impl Led<'_> {
         self.leader.is_idle(self.group)
             && self.participant.is_idle()
             && !self.group.state().is_prepared()
+            && self.group.data().is_none_or(|data| data.in_doubt().is_empty())
             && !has_offers()
     }
 }

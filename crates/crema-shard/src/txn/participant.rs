@@ -45,9 +45,9 @@ pub(crate) struct Participant {
     /// The next lock waits until the queue has given up more than so many writes, or has none to give.
     batch_after: Option<u64>,
     logging: Option<Logging>,
-    /// An outcome that is not proposed yet.
-    outcome: Option<(TxnId, bool)>,
-    /// The index of the last `Finish` that this leader has proposed.
+    /// A `Finish` or `Narrow` that is not proposed yet.
+    outcome: Option<Step<'static>>,
+    /// The index of the last one that this leader has proposed.
     finish: LogIndex,
     /// When it first saw that the shard is prepared for this transaction.
     prepared_since: Option<(TxnId, MonoTime)>,
@@ -75,6 +75,8 @@ enum LockOwner {
     Split,
     /// The same for [`OfferEntry::Release`].
     Release,
+    /// The same for the `Finish` of a transaction that locks only its keys.
+    Finish(TxnId, bool),
 }
 
 impl LockRequest {
@@ -171,7 +173,9 @@ impl Participant {
                 }
                 None
             }
-            TxnStep::Finish { has_committed } => return self.finish(leader, group, job, has_committed),
+            TxnStep::Finish { has_committed } => {
+                return self.take_outcome(leader, group, (job, has_committed), now.mono);
+            }
             TxnStep::Ask { participant } => {
                 let outcome = self.outcome_for(group, job, participant);
                 return outcome.into_iter().for_each(|answer| leader.answer(group, ticket, answer, now.mono, out));
@@ -180,13 +184,35 @@ impl Participant {
         out.host.answers.extend(report.map(|report| (group.shard(), ticket, Answer::report(job, report))));
     }
 
-    /// Takes the outcome of a transaction. It ends its lock, and its prepared effects.
+    /// Takes the outcome of any transaction.
+    pub(super) fn take_outcome(
+        &mut self,
+        leader: &mut Leader,
+        group: &Group,
+        (job, has_committed): (TxnId, bool),
+        now: MonoTime,
+    ) {
+        match group.data().is_some_and(|data| data.in_doubt().jobs().any(|other| other == job)) {
+            // No job may read the shard meanwhile.
+            true => self.enqueue(leader, LockRequest::for_entry(LockOwner::Finish(job, has_committed), now)),
+            false => self.finish(leader, group, job, has_committed),
+        }
+    }
+
+    /// Lets the prepared transaction lock only its keys, if it can.
+    pub(super) fn narrow(&mut self, group: &Group, job: TxnId) {
+        if group.applied() == group.last_index() && group.data().is_some_and(|data| data.can_narrow(job)) {
+            self.outcome.get_or_insert(Step::Narrow(job));
+        }
+    }
+
+    /// Ends the lock of a transaction on the whole shard, and its prepared effects.
     pub(crate) fn finish(&mut self, leader: &mut Leader, group: &Group, job: TxnId, has_committed: bool) {
         self.end_lock_of(leader, job);
         // The target of a merge takes a sealed state.
         let is_over = !(has_committed && group.state().is_sealed());
         if is_over && self.open_job(group).is_some_and(|open| open == job || planted(Mutant::FinishOtherJob)) {
-            self.outcome = Some((job, has_committed));
+            self.outcome = Some(Step::Finish(job, has_committed));
         }
     }
 
@@ -300,7 +326,7 @@ impl Participant {
         }
         if let Some(lock) = self.lock.as_mut().filter(|lock| lock.job == job) {
             lock.request.until = lock.request.until.max(request.until);
-            return group.data().map(|machine| TxnReport::locked(lock.locked, machine.script_clock()));
+            return group.data().map(|machine| TxnReport::locked(lock.locked, machine));
         }
         // The coordinator has given up its earlier transactions.
         self.end_locks(leader, |other| {
@@ -435,6 +461,11 @@ impl Participant {
         let (job, ticket) = match request.owner {
             LockOwner::Transaction(job, ticket) => (job, ticket),
             LockOwner::Split => return Granted::Split,
+            LockOwner::Finish(job, has_committed) => {
+                self.outcome = Some(Step::Finish(job, has_committed));
+                self.propose_finish(leader, group, now, out);
+                return Granted::NoOne;
+            }
             LockOwner::Release => {
                 let entry = OfferEntry::Release(self.releases.take_due()).encode();
                 leader.propose_entries(group, vec![(entry, Vec::new())], now, out);
@@ -451,8 +482,9 @@ impl Participant {
             used,
             limits,
             reserve: leader.take_room(group, request.room),
+            has_key_locks: !machine.in_doubt().is_empty(),
         };
-        let report = TxnReport::locked(locked, machine.script_clock());
+        let report = TxnReport::locked(locked, machine);
         if job.coordinator == group.shard() {
             self.own_ticket = Some(ticket);
         }
@@ -598,9 +630,9 @@ impl Participant {
     /// Proposes an outcome that has arrived.
     #[inline]
     pub(crate) fn propose_finish(&mut self, leader: &mut Leader, group: &mut Group, now: Now, out: &mut Effects) {
-        let Some((job, has_committed)) = self.outcome else { return };
+        let Some(step) = self.outcome.clone() else { return };
         debug_assert!(!leader.is_between_chunks(), "the outcome follows the whole `Prepare`");
-        let entry = Step::Finish(job, has_committed).encode(group.stamp(now), 0);
+        let entry = step.encode(group.stamp(now), 0);
         if leader.propose_entries(group, vec![(entry, Vec::new())], now, out) {
             (self.outcome, self.finish) = (None, group.last_index());
             // A prepared shard has ignored it.

@@ -142,6 +142,14 @@ impl Recorder {
             ["!prepare", number, ref commands @ ..] => {
                 self.append(Step::Prepare(job(number), Effects(&self.encode(commands)[1..])).encode(now, WALL_OFFSET));
             }
+            // The same, and its lock is narrowed.
+            ["!in-doubt", number, ref commands @ ..] => {
+                let locks =
+                    crema_core::operation::key_locks::KeyLocks { slot: Default::default(), growth: 300, read: &[7; 8] };
+                let effects = locks.before(&self.encode(commands)[1..]);
+                self.append(Step::Prepare(job(number), Effects(&effects)).encode(now, WALL_OFFSET));
+                self.append(Step::Narrow(job(number)).encode(now, WALL_OFFSET));
+            }
             ["!finish", number, outcome] => {
                 self.append(Step::Finish(job(number), outcome == "commit").encode(now, WALL_OFFSET))
             }

@@ -199,10 +199,10 @@ fn a_long_script_that_is_repeated_does_not_find_its_own_shards_busy() {
 }
 
 #[test]
-fn a_shard_that_waits_for_its_home_is_busy_until_the_coordinator_returns() {
+fn a_request_for_whole_databases_keeps_a_shard_busy_until_the_coordinator_returns() {
     let mut s = four_shards(4, 1);
     let (coordinator, participant) = (s.leader(), s.world.leader(ShardId(3)).unwrap());
-    s.begin(coordinator, "mset b 1 a 1");
+    s.begin(coordinator, "mset b 1 a 1; dbsize");
     s.wait(1_000, "the Prepare", |world| {
         let replica = world.host(participant).and_then(|host| host.replicas().get(ShardId(3)));
         replica.is_some_and(|replica| matches!(replica.machine(), Machine::Data(data) if data.prepared().is_some()))

@@ -57,6 +57,7 @@ fn all_ops() -> Vec<Op<'static>> {
         Op::GetChanged(crate::operation::string::GetChanged::unless_equal(key, b"v")),
         Op::IdleTime(crate::operation::inspect::IdleTime { key }),
         Op::Touch(crate::operation::inspect::Touch { key }),
+        Op::KeyLocks(crate::operation::key_locks::KeyLocks { slot: key.slot, growth: 300, read: &[7; 16] }),
         Op::DbSize(DbSize { db: 3 }),
         Op::AllKeys(crate::operation::keyspace::AllKeys {
             db: 3,

@@ -156,7 +156,7 @@ impl Write {
     /// Takes a reply of its shard. Returns whether commands are left, which it has under a later number now.
     #[inline]
     pub(super) fn take_reply(&mut self, reply: Reply, ended: &mut Vec<Ended>) -> bool {
-        let executed = reply.commands();
+        let mut executed = reply.commands();
         if matches!(reply, Reply::Error(OpError::WrongSlot { .. })) {
             // The shard has not used the numbers of a write that has missed a split.
             self.abandon(MOVED, ended);
@@ -174,6 +174,13 @@ impl Write {
                         false => replies.next().into_iter().for_each(|reply| self.take_one(reply, ended)),
                     }
                 }
+            }
+            // The rest of its run must not follow. The low mark passes their numbers.
+            reply if reply.is_drop() && self.first.commands as usize + self.replies.len() > 1 => {
+                executed = self.first.commands;
+                let rest = repeat_n(Reply::Error(OpError::AfterFailure), executed as usize - 1);
+                let results = self.replies.drain(..).chain([reply]).chain(rest).map(result_of).collect();
+                self.next_member(ClientResult::Mixed(results), ended);
             }
             reply => self.take_one(reply, ended),
         }
@@ -206,7 +213,12 @@ impl Write {
 
     #[inline]
     fn end_first(&mut self, reply: Reply, ended: &mut Vec<Ended>) {
-        ended.push(self.first.end(if self.spans_shards() { result_of_spanning_run(reply) } else { result_of(reply) }));
+        self.next_member(if self.spans_shards() { result_of_spanning_run(reply) } else { result_of(reply) }, ended);
+    }
+
+    #[inline]
+    fn next_member(&mut self, result: ClientResult, ended: &mut Vec<Ended>) {
+        ended.push(self.first.end(result));
         self.first = self.later.pop_front().unwrap_or(Member { commands: 0, ..self.first });
     }
 

@@ -49,9 +49,9 @@ pub(super) struct Order {
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Pipeline {
     /// Whether it should be a cross-shard request, although its keys are in one shard.
-    pub(super) widens: bool,
+    pub widens: bool,
     /// `None` for a request that is independent of others.
-    chain: Option<u64>,
+    pub chain: Option<u64>,
 }
 
 impl Pipeline {

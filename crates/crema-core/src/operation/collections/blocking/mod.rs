@@ -153,6 +153,9 @@ pub enum WaiterChange {
 
 impl ChangeWaiter {
     pub(crate) fn write(&self, state: &mut State<'_>, budget: &mut Budget) -> Result<Reply, OpError> {
+        if self.change == WaiterChange::GiveBack && !serving::can_give_back(self.id, state) {
+            state.extras.waiters.orphan(self.id, state.position, state.time.log_time);
+        }
         let waiters = &mut state.extras.waiters;
         let is_large = || waiters.get(self.id).is_some_and(serving::holds_much);
         if self.change == WaiterChange::GiveBack && budget.is_short && is_large() {

@@ -193,6 +193,9 @@ fn try_with_key(
         let keys = [(*position, position + 1), (0, 0)];
         Command { args: List::Args(args.args(), 0), keys, slot: key.slot, ..command }
     });
+    if state.view().check_locks(&command.into()).is_err() {
+        return Ok(None);
+    }
     try_command(command, true, state, work, is_short)
 }
 
@@ -204,7 +207,8 @@ fn type_of(key: KeyRef<'_>, state: &State<'_>) -> Option<ValueType> {
 pub(crate) fn end_leases(leases: EndedLeases, state: &mut State<'_>, work: &mut Work) {
     for id in state.extras.waiters.of_leases(leases) {
         // Those that wait always go, so that they get no further elements.
-        let goes = state.extras.waiters.get(id).is_some_and(Waiter::waits) || work.add(TRY_WORK).is_ok();
+        let goes = state.extras.waiters.get(id).is_some_and(Waiter::waits)
+            || can_give_back(id, state) && work.add(TRY_WORK).is_ok();
         if goes
             && let Some(waiter) = state.extras.waiters.remove(id)
             && !planted(Mutant::DeadNodeLosesJob)
@@ -213,6 +217,13 @@ pub(crate) fn end_leases(leases: EndedLeases, state: &mut State<'_>, work: &mut 
         }
     }
     state.extras.waiters.end_leases(leases, state.position);
+}
+
+/// `false` while a transaction in doubt locks a key into which the waiter's pop would go back.
+pub(super) fn can_give_back(id: WaiterId, state: &State<'_>) -> bool {
+    let has_popped = |waiter: &&Waiter| matches!(waiter.stage, Stage::Held { source_expiry: Some(_), .. });
+    let command = state.extras.waiters.get(id).filter(has_popped).and_then(|waiter| Command::decode(&waiter.command));
+    command.is_none_or(|command| state.view().check_locks(&command.into()).is_ok())
 }
 
 /// The keys that [`end_leases`] can change, with their databases.

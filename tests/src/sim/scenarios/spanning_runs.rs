@@ -1,0 +1,104 @@
+//! Runs that span shards. Of four shards, b is in shard 0, c in 1, d in 2, and a in 3.
+
+use super::cross_shard::{Sent, four_shards};
+use super::merge_mutants::finds;
+use super::*;
+use crate::sim::collections::request::plain;
+use crate::sim::scripts::run_job;
+use crema_core::Slot;
+use crema_core::command::OwnedArgs;
+use crema_core::mutant::Mutant;
+use crema_shard::client::request::{Arrival, Pipeline, Planned, Routing, Rule, Sequencer};
+use crema_shard::shape::Change;
+use crema_shard::{MemoryOptions, ReadLevel};
+
+impl Scenario {
+    /// The commands are separated by `; `.
+    pub(super) fn begin_spanning_run(&mut self, node: NodeId, text: &str) -> Sent {
+        let (conn, view) = (self.world.connect(), self.world.host(node).unwrap().view());
+        let mut sequencer = Sequencer::new(conn, PATIENCE);
+        let routing = Routing { pipeline: Pipeline { widens: true, ..sequencer.pipeline() }, ..Routing::new(&view) };
+        for (line, position) in text.split("; ").zip(0..) {
+            let (plain, op) = plain(routing, &OwnedArgs::new(line.split(' ').map(str::as_bytes))).unwrap();
+            let arrival =
+                Arrival { load: plain.load, rule: Rule::Strict, position, began: Default::default(), may_delay: false };
+            sequencer.join(&plain, &op, &arrival, view.epoch);
+        }
+        let Planned { request, reply } = sequencer.take_run().unwrap().0;
+        let token = self.world.enter(node, conn, request, ReadLevel::Linearizable, PATIENCE).unwrap();
+        (node, (conn, token), reply)
+    }
+
+    fn replies_to_spanning_run(&mut self, node: NodeId, text: &str) -> String {
+        let sent = self.begin_spanning_run(node, text);
+        self.text_of(sent)
+    }
+}
+
+#[test]
+fn each_command_sees_the_earlier_ones_and_has_its_own_reply() {
+    for (nodes, replication) in [(3, 3), (4, 1)] {
+        finds(Mutant::BlindWriteUnseen, |_| {
+            let mut s = four_shards(nodes, replication);
+            let run = "set a 5; set b x ex 90; incr a; hset c f 1; set a 9; set d 1; set d 2 nx; hget c f; set c v";
+            s.replies_to_spanning_run(NodeId(2), run) == "+OK +OK :6 :1 +OK +OK $-1 $1 1 +OK"
+                && s.replies_to_spanning_run(NodeId(1), "get a; ttl b; get c; get d") == "$1 9 :90 $1 v $1 1"
+        });
+    }
+}
+
+#[test]
+fn no_write_follows_a_command_whose_shard_is_down() {
+    finds(Mutant::RunPassesDrop, |_| {
+        let mut s = four_shards(4, 1);
+        let node = s.leader();
+        s.world.isolate(s.world.leader(ShardId(3)).unwrap());
+        let replies = s.replies_to_spanning_run(node, "set b 1; set c 1; set a 1; set c 2; get c");
+        assert!(replies.starts_with("+OK +OK -CLUSTERDOWN shard 3"), "{replies}");
+        replies.contains("-NOTEXECUTED") && replies.ends_with("$1 1")
+    });
+}
+
+#[test]
+fn a_full_shard_refuses_single_commands() {
+    finds(Mutant::RunIgnoresMemory, |seed| {
+        let memory = MemoryOptions { max_memory: 200_000, eviction: None, ..MemoryOptions::default() };
+        let mut s = Scenario::with_shards(Options { seed, shards: 4, memory, ..Options::default() }, |world| {
+            world.worker = run_job
+        });
+        s.run(2_000);
+        assert_eq!(s.reply_to(NodeId(1), "set b 100"), "+OK");
+        let (value, mut stored) = ("v".repeat(5_000), 0);
+        for i in 1..=40 {
+            let replies =
+                s.replies_to_spanning_run(NodeId(1), &format!("set {{a}}{i} {value}; set {{c}}{i} {value}; incr b"));
+            assert!(replies.ends_with(&format!(" :{}", 100 + i)), "{replies}");
+            stored += replies.matches("+OK").count();
+        }
+        assert_eq!(s.reply_to(NodeId(1), "dbsize"), format!(":{}", stored + 1));
+        (10..=30).contains(&stored)
+    });
+}
+
+#[test]
+fn each_command_runs_once_through_a_failover_or_a_split_at_any_step() {
+    for (ms, fault) in (0..12).flat_map(|ms| [0, 1, 2].map(|fault| (ms, fault))) {
+        let mut s = four_shards(5, 3);
+        let leaders = [0, 3].map(|shard| s.world.leader(ShardId(shard)).unwrap());
+        let node = s.world.ids().into_iter().find(|node| !leaders.contains(node)).unwrap();
+        let sent = [(); 3].map(|()| s.begin_spanning_run(node, "incr b; incr a; set d 1; incr c; incr a"));
+        s.run(ms);
+        match leaders.get(fault) {
+            Some(leader) => _ = s.world.kill(*leader),
+            None => _ = s.world.reshape(node, Change::Split(ShardId(3), Slot(14_000))),
+        }
+        let mut replies = sent.map(|sent| s.text_of(sent));
+        replies.sort();
+        assert_eq!(
+            replies,
+            [1, 2, 3].map(|n| format!(":{n} :{} +OK :{n} :{}", 2 * n - 1, 2 * n)),
+            "{fault} at {ms} ms"
+        );
+        assert_eq!(s.reply_to(node, "mget a b c"), "*3 $1 6 $1 3 $1 3");
+    }
+}
