@@ -36,7 +36,8 @@ pub use extras::session::SessionTag;
 pub use extras::trackers::Trackers;
 pub use extras::uploads::{UploadId, UploadProgress};
 pub use ids::{
-    ClusterUuid, Epoch, IdMap, Incarnation, LogIndex, NodeId, Process, ReplicaId, Seq, SessionId, ShardId, Term,
+    ClusterUuid, Epoch, IdMap, Incarnation, LogIndex, NodeId, Process, ReplicaId, Seq, SessionId, ShardId,
+    ShardLeaderInfo, Term,
 };
 pub use key::{KeyRef, Victim};
 pub use leased::cell::{ReadCell, Seen};

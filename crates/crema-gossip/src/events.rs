@@ -2,13 +2,13 @@
 //!
 //! ```text
 //!   View --MemberEvent--> EventHub --queue per reader--> EventReceiver   slow reader: at most one event per node
-//!   View, tracker ------> UpdateHub --bounded mpsc-----> UpdateReceiver  slow reader: Resync
+//!   View, claims -------> UpdateHub --bounded mpsc-----> UpdateReceiver  slow reader: Resync
 //! ```
 //!
 //! Each reader of events gets a complete sequence. The node's driver reads updates, and needs only the current state.
 
 use crate::view::{MAX_MEMBERS, Member, MemberEvent};
-use crema_core::{Epoch, NodeId, ShardId, Term};
+use crema_core::{NodeId, ShardLeaderInfo};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
@@ -213,24 +213,15 @@ impl EventHub {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum GossipUpdate {
     /// Another member leads a shard in a new term.
-    Leader {
-        /// The shard.
-        shard: ShardId,
-        /// The leader.
-        leader: NodeId,
-        /// Its term.
-        term: Term,
-        /// The placement epoch that the leader reported.
-        epoch: Epoch,
-    },
-    /// The node is dead, has left or has restarted. The tracker has removed its claims.
+    Leader(ShardLeaderInfo),
+    /// The node is dead, has left or has restarted. Its claims are removed.
     Gone(NodeId),
     /// A member is new or has changed.
     Member(Member),
     /// A dead or left node was removed from the member list.
     Forgotten(NodeId),
     /// The first update, or updates were lost. Read [`crate::Gossip::members`] and
-    /// [`crate::ShardLeaderTracker::entries`]. Dead and left nodes count as gone.
+    /// [`crate::LeaderClaims::all_latest`]. Dead and left nodes count as gone.
     Resync,
 }
 

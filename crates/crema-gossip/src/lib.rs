@@ -4,7 +4,7 @@
 //!   peers <--channel: TCP or TLS--> transport <--> chitchat
 //!   chitchat --full snapshots--> View --MemberEvent--> EventReceiver (one per caller)
 //!     ^   \                       \--state--> members()
-//!     |    \--l/<shard> keys--> ShardLeaderTracker --GossipUpdate--> UpdateReceiver (the node's driver)
+//!     |    \--l/<shard> keys--> LeaderClaims --------GossipUpdate--> UpdateReceiver (the node's driver)
 //!   publish_leaders
 //! ```
 //!
@@ -12,6 +12,7 @@
 //!
 //! Only `secure`, `service`, `events`, `transport`, `resolve` and `generation` use clocks, sockets, files or tasks.
 
+pub mod claims;
 pub mod config;
 pub mod events;
 mod generation;
@@ -27,10 +28,10 @@ pub mod seed;
 pub mod service;
 #[cfg(test)]
 mod testing;
-pub mod tracker;
 mod transport;
 pub mod view;
 
+pub use claims::LeaderClaims;
 pub use config::{ConfigError, GossipConfig};
 pub use events::{EventReceiver, GossipUpdate, UpdateReceiver};
 pub use keys::{KeyError, NodeMeta};
@@ -39,5 +40,4 @@ pub use resolve::{ResolveError, resolve_srv};
 pub use secure::keys::{ClusterKey, KeyFileError, KeyId, KeyRing, KeyRingError};
 pub use seed::{SeedAddr, SeedError};
 pub use service::{Gossip, GossipError, GossipStats};
-pub use tracker::{ClaimOutcome, LeaderEntry, ShardLeaderTracker};
 pub use view::{Member, MemberEvent, MemberState};

@@ -66,7 +66,7 @@ async fn nodes_with_keys_connect_and_leave() {
         eventually("metadata arrives", || g.members()[0].meta.metadata.contains_key("zone")).await;
     }
     b.publish_leaders(&[(ShardId(1), Term(1), Epoch(1))]);
-    eventually("claims arrive", || c.tracker().get_leader(ShardId(1)) == Some(NodeId(2))).await;
+    eventually("claims arrive", || c.claims().latest(ShardId(1)).map(|info| info.leader) == Some(NodeId(2))).await;
     c.leave().await;
     assert_eq!((c.stats().goodbyes_confirmed, c.stats().goodbyes_unconfirmed), (2, 0));
     eventually("the node has left", || state(&a, 3) == Some(MemberState::Left)).await;
@@ -155,7 +155,8 @@ async fn gossip_continues_after_invalid_connections() {
             end.expect("the connection is closed").ok();
         }
         b.publish_leaders(&[(ShardId(1), Term(1), Epoch(1))]);
-        eventually("claims still arrive", || a.tracker().get_leader(ShardId(1)) == Some(NodeId(2))).await;
+        eventually("claims still arrive", || a.claims().latest(ShardId(1)).map(|info| info.leader) == Some(NodeId(2)))
+            .await;
         assert!(a.health() && a.members().len() == 2);
     }
 }
@@ -172,7 +173,8 @@ async fn messages_that_make_chitchat_panic_are_rejected_and_counted() {
         eventually(what, || a.stats().invalid_messages > before).await;
     }
     b.publish_leaders(&[(ShardId(1), Term(1), Epoch(1))]);
-    eventually("claims still arrive", || a.tracker().get_leader(ShardId(1)) == Some(NodeId(2))).await;
+    eventually("claims still arrive", || a.claims().latest(ShardId(1)).map(|info| info.leader) == Some(NodeId(2)))
+        .await;
     assert!(a.health());
     assert_eq!(a.known_generations().await, 2);
 }
@@ -219,7 +221,7 @@ async fn gossip_continues_after_damaged_messages_without_keys() {
     for term in 1..=50 {
         let shard = ShardId(term as u32 % 7);
         b.publish_leaders(&[(shard, Term(term), Epoch(1))]);
-        eventually("claims arrive", || a.tracker().entry(shard).is_some_and(|e| e.term == Term(term))).await;
+        eventually("claims arrive", || a.claims().latest(shard).is_some_and(|e| e.term == Term(term))).await;
     }
     let messages: Vec<Vec<u8>> = captured.lock().unwrap().clone();
     let kinds: BTreeSet<u8> = messages.iter().map(|message| message[3]).collect();
@@ -382,7 +384,7 @@ async fn a_key_rotation_under_traffic_makes_no_node_suspect() {
                 let shard = ShardId(term as u32);
                 from.publish_leaders(&[(shard, Term(term), Epoch(1))]);
                 for to in all {
-                    eventually("claims arrive", || to.tracker().get_leader(shard).is_some()).await;
+                    eventually("claims arrive", || to.claims().latest(shard).is_some()).await;
                 }
             }
         }
@@ -408,9 +410,9 @@ async fn a_new_node_gets_four_thousand_claims() {
     all_see(&[&a, &b], &[1, 2]).await;
     let claims: Vec<_> = (0..SHARDS).map(|shard| (ShardId(shard), Term(1_000), Epoch(77))).collect();
     b.publish_leaders(&claims);
-    eventually("all claims arrive", || a.tracker().entries().len() == SHARDS as usize).await;
+    eventually("all claims arrive", || a.claims().all_latest().len() == SHARDS as usize).await;
     let c = Gossip::start(keyed(3, &[a.addr()])).await.unwrap();
-    eventually("the new node has all claims", || c.tracker().entries().len() == SHARDS as usize).await;
+    eventually("the new node has all claims", || c.claims().all_latest().len() == SHARDS as usize).await;
 }
 
 #[tokio::test(start_paused = true)]

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   every interval: snapshot --> View::tick    --> events, members, updates     \
-//!   a claim or goodbye arrives: --> View::observe, then claims --> tracker       > one watch task
+//!   a claim or goodbye arrives: --> View::observe, then claims --> updates       > one watch task
 //!   publish_leaders: wait 10 ms for more --> set keys --> gossip to 16 peers    /
 //! ```
 //!
@@ -11,23 +11,23 @@
 //!
 //! Chitchat never restarts after a panic or a socket error. [`Gossip::health`] reports this. Start a new `Gossip` then.
 
+use crate::claims::LeaderClaims;
 use crate::config::{ConfigError, GossipConfig, Seeds};
 use crate::events::{EventHub, EventReceiver, GossipUpdate, UpdateHub, UpdateReceiver};
 use crate::generation;
 use crate::keys::{
     KeyError, LEADER_PREFIX, LeaderClaim, METADATA_PREFIX, NODE_PREFIX, NodeMeta, ParsedNode, STATE_KEY, STATE_LEFT,
-    encode_claim, encode_node, parse_claim, parse_node,
+    encode_claim, encode_node, is_shard, parse_claim, parse_node,
 };
 use crate::refusals::Refusals;
 use crate::rng::SplitMix;
-use crate::tracker::{ClaimOutcome, ShardLeaderTracker};
 use crate::transport::{Hooks, Identity, Started, Wire};
 use crate::view::{Member, MemberState, Observed, View, ViewConfig};
 use chitchat::{
     Chitchat, ChitchatConfig, ChitchatHandle, ChitchatId, FailureDetectorConfig, Heartbeat, ListenerHandle, NodeState,
     ProtocolVersion, spawn_chitchat,
 };
-use crema_core::{Epoch, Incarnation, MonoTime, NodeId, ShardId, Term};
+use crema_core::{Epoch, Incarnation, MonoTime, NodeId, ShardId, ShardLeaderInfo, Term};
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -48,7 +48,7 @@ const PUBLISH_DELAY: Duration = Duration::from_millis(10);
 /// Other peers get new claims in regular rounds.
 const PUBLISH_PEERS: usize = 16;
 const MIN_SCAN_INTERVAL: Duration = Duration::from_millis(5);
-/// Reads all claims again, because a higher claim may have been removed with its node.
+/// Reads all claims again, in case a notification was lost.
 const FULL_SCAN_TICKS: u64 = 20;
 const MAX_GENERATIONS: usize = 8_192;
 const MAX_GOODBYES: usize = 1_024;
@@ -134,7 +134,7 @@ struct Shared {
     handle: ChitchatHandle,
     this: NodeId,
     generation: u64,
-    tracker: Arc<ShardLeaderTracker>,
+    claims: LeaderClaims,
     events: EventHub,
     updates: UpdateHub,
     members: Mutex<Vec<Member>>,
@@ -211,7 +211,7 @@ impl Gossip {
             handle,
             this: config.node_id,
             generation,
-            tracker: Arc::new(ShardLeaderTracker::new()),
+            claims: LeaderClaims::default(),
             events: EventHub::default(),
             updates: UpdateHub::new(),
             members: Mutex::new(Vec::new()),
@@ -270,22 +270,17 @@ impl Gossip {
         self.shared.members.lock().expect("no panic while held").clone()
     }
 
-    /// The known leader of each shard.
-    pub fn tracker(&self) -> Arc<ShardLeaderTracker> {
-        self.shared.tracker.clone()
+    /// What the members say that they lead.
+    pub fn claims(&self) -> &LeaderClaims {
+        &self.shared.claims
     }
 
     /// Announces that this node leads these shards. Peers get the claims after 10 ms, in one batch.
     pub fn publish_leaders(&self, led: &[(ShardId, Term, Epoch)]) {
         let mut claims = Vec::with_capacity(led.len());
         for &(shard, term, epoch) in led {
-            match self.shared.tracker.lead(shard, self.shared.this, term, epoch) {
-                ClaimOutcome::Changed | ClaimOutcome::Known => claims.push((shard, (term, epoch))),
-                // This node has led the shard in a later term.
-                ClaimOutcome::Stale => {}
-                outcome => {
-                    tracing::error!(%shard, %term, ?outcome, "own claim to lead a shard was refused");
-                }
+            if is_shard(shard) && self.shared.claims.record(ShardLeaderInfo { shard, leader: self.shared.this, term }) {
+                claims.push((shard, (term, epoch)));
             }
         }
         if claims.is_empty() {
@@ -586,7 +581,7 @@ struct SeenGeneration {
     heartbeat: Option<Heartbeat>,
     heartbeats: u64,
     version: u64,
-    /// Claims up to this version are in the tracker.
+    /// Claims up to this version are recorded.
     claims_upto: u64,
     /// Invalid claims up to this version were counted.
     claims_counted: u64,
@@ -723,7 +718,7 @@ impl Watcher {
             *members = self.view.members();
         }
         for node in &step.gone {
-            shared.tracker.node_gone(*node);
+            shared.claims.remove_node(*node);
             // The claims count again if this generation returns.
             let generations = self.generations.values_mut();
             generations.filter(|seen| seen.is_of(*node)).for_each(|seen| seen.claims_upto = 0);
@@ -787,15 +782,10 @@ impl Watcher {
         if !counts {
             return;
         }
-        for LeaderClaim { shard, term, epoch } in received.claims {
-            match self.shared.tracker.claim(shard, received.node, term, epoch) {
-                ClaimOutcome::Changed => {
-                    self.shared.updates.publish(&GossipUpdate::Leader { shard, leader: received.node, term, epoch });
-                }
-                ClaimOutcome::Conflict => {
-                    tracing::warn!(%shard, %term, claimant = %received.node, "two nodes claim this shard in one term");
-                }
-                ClaimOutcome::Known | ClaimOutcome::Stale | ClaimOutcome::Invalid => {}
+        for LeaderClaim { shard, term, .. } in received.claims {
+            let info = ShardLeaderInfo { shard, leader: received.node, term };
+            if self.shared.claims.record(info) {
+                self.shared.updates.publish(&GossipUpdate::Leader(info));
             }
         }
         if let Some(seen) = self.generations.get_mut(&received.id) {

@@ -5,7 +5,7 @@ use crate::operator::{RecoverRequest, VoterRequest};
 use bytes::Bytes;
 use crema_core::command::search::Search;
 use crema_core::job::{JobResult, Question};
-use crema_core::{MonoTime, NodeId, Process, ReplicaId, ShardId, Slot, SlotRange, Term};
+use crema_core::{MonoTime, NodeId, Process, ReplicaId, ShardId, ShardLeaderInfo, Slot, SlotRange, Term};
 use serde::{Deserialize, Serialize};
 
 /// One input of [`crate::Host::handle`]. Plain data, so that inputs can be recorded and replayed.
@@ -56,7 +56,7 @@ pub enum Input {
         channel: Channel,
     },
     /// Gossip names a leader.
-    LeaderHint(LeaderHint),
+    LeaderHint(ShardLeaderInfo),
     /// Gossip reports that the node is dead or has left. Ignored while its heartbeats arrive.
     NodeGone(NodeId),
     /// The part of its memory that this node can use for data now, of [`crate::limits::WHOLE_SHARE`]. Leaders learn it
@@ -275,15 +275,4 @@ pub enum Target {
     Nodes,
     /// As [`Target::Keys`], for reads of one key each. They see all shards at one moment. Needs cluster version 11.
     ValidatedRead,
-}
-
-/// A leader named by gossip. The highest term wins.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LeaderHint {
-    /// The shard.
-    pub shard: ShardId,
-    /// The leader.
-    pub leader: NodeId,
-    /// Its term.
-    pub term: Term,
 }

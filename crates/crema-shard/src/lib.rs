@@ -52,12 +52,12 @@ pub mod recording;
 pub mod replica;
 pub mod replicas;
 mod reshape;
-pub mod router;
 pub mod shape;
 #[cfg(feature = "sim")]
 pub mod sim;
 pub mod slot_map;
 pub mod timing;
+pub mod tracker;
 mod txn;
 pub mod view;
 
@@ -72,8 +72,8 @@ pub use effect::{
 pub use group::ReadMode;
 pub use host::{Host, HostStatus, ShardStatus};
 pub use input::{
-    ANY_EPOCH, BackupRequest, ClientRequest, ConnId, Follows, Input, JobId, LeaderHint, ReadLevel, Target, TaskId,
-    Token, WaitSignal,
+    ANY_EPOCH, BackupRequest, ClientRequest, ConnId, Follows, Input, JobId, ReadLevel, Target, TaskId, Token,
+    WaitSignal,
 };
 pub use leader::MemoryOptions;
 pub use memory::{Account, Ledger, Reservation, Unread};

@@ -171,3 +171,14 @@ pub struct WaiterId {
     /// Counts the blocking commands of this process.
     pub number: u64,
 }
+
+/// A node's report that it leads a shard. Gossip carries it to the trackers of all other nodes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ShardLeaderInfo {
+    /// The shard.
+    pub shard: ShardId,
+    /// The leader.
+    pub leader: NodeId,
+    /// Its term.
+    pub term: Term,
+}

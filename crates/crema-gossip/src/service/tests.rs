@@ -35,21 +35,24 @@ async fn nodes_report_joins_leaders_leaves_and_failures() {
     c.publish_leaders(&[(t, Term(2), Epoch(1)), (s, Term(2), Epoch(9))]);
     b.publish_leaders(&[(s, Term(1), Epoch(7))]);
     for g in [&a, &b, &c] {
-        eventually("claims arrive", || g.tracker().entries().len() == 3).await;
-        let expected = BTreeMap::from([(s, NodeId(2)), (t, NodeId(3))]);
-        eventually("the highest terms win", || g.tracker().all_leaders() == expected).await;
-        assert_eq!(g.tracker().get_leader(ShardId::META), Some(NodeId(2)));
-        assert_eq!(g.tracker().entry(s).unwrap().term, Term(3));
-        assert_eq!(g.tracker().conflicts(), 0);
+        eventually("claims arrive", || g.claims().all_latest().len() == 3).await;
+        eventually("the highest terms win", || {
+            g.claims().latest(s).map(|info| info.leader) == Some(NodeId(2))
+                && g.claims().latest(t).map(|info| info.leader) == Some(NodeId(3))
+        })
+        .await;
+        assert_eq!(g.claims().latest(ShardId::META).map(|info| info.leader), Some(NodeId(2)));
+        assert_eq!(g.claims().latest(s).unwrap().term, Term(3));
+        assert_eq!(g.claims().conflicts(), 0);
     }
-    let claim = GossipUpdate::Leader { shard: t, leader: NodeId(3), term: Term(2), epoch: Epoch(1) };
+    let claim = GossipUpdate::Leader(ShardLeaderInfo { shard: t, leader: NodeId(3), term: Term(2) });
     while timeout(PATIENCE, updates.recv()).await.expect("an update reports the claim").unwrap() != claim {}
 
     c.leave().await;
     assert!(!c.health());
     for g in [&a, &b] {
         eventually("the node has left", || state(g, 3) == Some(MemberState::Left)).await;
-        eventually("its claims are removed", || g.tracker().get_leader(t).is_none()).await;
+        eventually("its claims are removed", || g.claims().latest(t).is_none()).await;
     }
     assert_eq!(next(&mut events).await, MemberEvent::Leave { node: NodeId(3) });
     while timeout(PATIENCE, updates.recv()).await.expect("an update reports that the node is gone").unwrap()
@@ -59,13 +62,14 @@ async fn nodes_report_joins_leaders_leaves_and_failures() {
     drop(b);
     assert_eq!(next(&mut events).await, MemberEvent::Failed { node: NodeId(2) });
     eventually("the member list shows the failure", || state(&a, 2) == Some(MemberState::Dead)).await;
-    eventually("all claims are removed", || a.tracker().all_leaders().is_empty()).await;
+    eventually("all claims are removed", || a.claims().all_latest().is_empty()).await;
     assert_eq!(state(&a, 3), Some(MemberState::Left));
 
     let b = start(2, &[a.addr()]).await;
     b.publish_leaders(&[(s, Term(4), Epoch(1))]);
     assert_eq!(next(&mut events).await, join(2));
-    eventually("the restarted node leads again", || a.tracker().get_leader(s) == Some(NodeId(2))).await;
+    eventually("the restarted node leads again", || a.claims().latest(s).map(|info| info.leader) == Some(NodeId(2)))
+        .await;
 
     a.shutdown().await;
     assert_eq!(events.recv().await, None);
@@ -79,7 +83,7 @@ async fn a_restart_at_another_address_is_one_update_and_removes_old_claims() {
     all_see(&[&a, &b], &[1, 2]).await;
     let s = ShardId(7);
     b.publish_leaders(&[(s, Term(3), Epoch(1))]);
-    eventually("the claim arrives", || a.tracker().get_leader(s) == Some(NodeId(2))).await;
+    eventually("the claim arrives", || a.claims().latest(s).map(|info| info.leader) == Some(NodeId(2))).await;
     let mut events = a.events();
     assert_eq!([next(&mut events).await, next(&mut events).await], [join(1), join(2)]);
     drop(b);
@@ -89,7 +93,7 @@ async fn a_restart_at_another_address_is_one_update_and_removes_old_claims() {
     let _b = Gossip::start(moved).await.unwrap();
     let update = MemberEvent::Update { node: NodeId(2), raft_addr: "127.0.0.1:7777".into() };
     assert_eq!(next(&mut events).await, update);
-    eventually("the old claim is removed", || a.tracker().get_leader(s).is_none()).await;
+    eventually("the old claim is removed", || a.claims().latest(s).is_none()).await;
     let member = a.members().into_iter().find(|m| m.meta.node_id == NodeId(2)).unwrap();
     assert_eq!(member.meta.incarnation, Incarnation(99));
     assert_eq!(events.try_recv(), None);
@@ -124,21 +128,23 @@ async fn a_false_claim_is_removed_with_its_node() {
     let s = ShardId(4);
     false_claimant.publish_leaders(&[(s, Term(u64::MAX), Epoch(1))]);
     for g in all {
-        eventually("the false claim arrives", || g.tracker().get_leader(s) == Some(NodeId(3))).await;
+        eventually("the false claim arrives", || g.claims().latest(s).map(|info| info.leader) == Some(NodeId(3))).await;
     }
     let mut updates = a.leader_updates();
     assert_eq!(timeout(PATIENCE, updates.recv()).await.unwrap(), Some(GossipUpdate::Resync));
-    let (led, claim) = (Epoch(2), |term| (s, Term(term), Epoch(2)));
+    let claim = |term| (s, Term(term), Epoch(2));
     b.publish_leaders(&[claim(7)]);
-    assert_eq!(b.tracker().get_leader(s), Some(NodeId(2)), "own leadership replaces the false claim");
     drop(false_claimant);
-    eventually("the true claim replaces the false one", || a.tracker().get_leader(s) == Some(NodeId(2))).await;
-    assert_eq!(a.tracker().entry(s).unwrap().term, Term(7));
-    let expected_update = GossipUpdate::Leader { shard: s, leader: NodeId(2), term: Term(7), epoch: led };
+    eventually("the true claim replaces the false one", || {
+        a.claims().latest(s).map(|info| info.leader) == Some(NodeId(2))
+    })
+    .await;
+    assert_eq!(a.claims().latest(s).unwrap().term, Term(7));
+    let expected_update = GossipUpdate::Leader(ShardLeaderInfo { shard: s, leader: NodeId(2), term: Term(7) });
     while timeout(PATIENCE, updates.recv()).await.expect("an update reports the claim").unwrap() != expected_update {}
     b.publish_leaders(&[claim(8)]);
-    eventually("later terms are accepted", || a.tracker().entry(s).unwrap().term == Term(8)).await;
-    assert_eq!((a.tracker().conflicts(), b.tracker().conflicts()), (0, 0));
+    eventually("later terms are accepted", || a.claims().latest(s).unwrap().term == Term(8)).await;
+    assert_eq!((a.claims().conflicts(), b.claims().conflicts()), (0, 0));
 }
 
 #[tokio::test(start_paused = true)]
@@ -327,9 +333,12 @@ async fn invalid_values_of_peers_are_ignored_and_counted() {
             chitchat.self_node_state().set(key, value);
         }
     }
-    eventually("the valid claim is accepted", || a.tracker().get_leader(ShardId(4)) == Some(NodeId(2))).await;
+    eventually("the valid claim is accepted", || {
+        a.claims().latest(ShardId(4)).map(|info| info.leader) == Some(NodeId(2))
+    })
+    .await;
     eventually("the invalid claims are counted", || a.stats().malformed_values >= 6).await;
-    assert_eq!(a.tracker().all_leaders().len(), 1);
+    assert_eq!(a.claims().all_latest().len(), 1);
     assert_eq!(a.members().len(), 2);
     unknown_peer.shutdown().await.unwrap();
     wire.close();

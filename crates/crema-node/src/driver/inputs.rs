@@ -4,11 +4,10 @@ use super::outbox::Outbox;
 use super::{INPUT_QUEUE, Recover};
 use crate::peers::{Inbox, PeerBatch, Refused};
 use crema_core::job::{JobResult, Question};
-use crema_core::{NodeId, ReplicaId, ShardId};
+use crema_core::{NodeId, ReplicaId, ShardId, ShardLeaderInfo};
 use crema_shard::shape::{Change, Objection};
 use crema_shard::{
-    BackupEvent, BackupRequest, ClientRequest, ConnId, HostStatus, JobId, LeaderHint, RecoverResult, TaskId,
-    VoterResult,
+    BackupEvent, BackupRequest, ClientRequest, ConnId, HostStatus, JobId, RecoverResult, TaskId, VoterResult,
 };
 use crossbeam::channel::{Receiver, Sender, TrySendError};
 use std::sync::Arc;
@@ -56,7 +55,7 @@ pub enum Input {
     /// See [`crema_shard::Input::TraceOneIn`].
     TraceOneIn(u32),
     /// From gossip.
-    LeaderHints(Vec<LeaderHint>),
+    LeaderHints(Vec<ShardLeaderInfo>),
     /// From gossip: the node is dead or has left.
     NodeGone(NodeId),
     /// See [`crema_shard::Input::MemoryShare`].

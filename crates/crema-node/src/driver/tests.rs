@@ -4,8 +4,7 @@ use crate::peers::{PeerOptions, Peers, Reach};
 use crate::testing::{PATIENCE, pace_clock};
 use bytes::Bytes;
 use crema_core::operation::string::{Get, Set};
-use crema_core::{CodecError, Epoch, KeyRef, Op, Process, Reply, Term, encode_ops};
-use crema_shard::LeaderHint;
+use crema_core::{CodecError, Epoch, KeyRef, Op, Process, Reply, ShardLeaderInfo, Term, encode_ops};
 use crema_shard::{ClientRequest, HostConfig, LedShard, NodeAddrs, NodeRoute, PersistBatch, Timing};
 use std::collections::VecDeque;
 use std::sync::MutexGuard;
@@ -172,7 +171,7 @@ fn done(conn: u64, token: u64) -> Completion {
 
 fn stamped_hint() -> Input {
     let stamp = Term(clock::mono().0);
-    Input::LeaderHints(vec![LeaderHint { shard: ShardId(0), leader: NodeId(1), term: stamp }])
+    Input::LeaderHints(vec![ShardLeaderInfo { shard: ShardId(0), leader: NodeId(1), term: stamp }])
 }
 
 fn request(conn: u64, token: u64) -> ClientRequest {

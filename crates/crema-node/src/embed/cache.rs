@@ -160,8 +160,7 @@ impl DistributedCache {
         let random = u64::from_le_bytes(crate::node::directories::random()?);
         let client = CacheClient::open(node.client(), deadline).await?;
         let mut failure = node.failure_watch();
-        let membership = node.membership().map(Arc::downgrade).unwrap_or_default();
-        let coordinator = multiraft.then(|| Arc::new(Coordinator::new(node.client(), membership)));
+        let coordinator = multiraft.then(|| Arc::new(Coordinator::new(node.client())));
         let connections = Connections::to_own_node(node.program_listener());
         let backend = Backend::new(connections, Some(client.clone()));
         let node = OwnNode { node: EmbeddedNode::Real(node), client, coordinator, acl_file };

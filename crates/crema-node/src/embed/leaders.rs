@@ -1,20 +1,14 @@
-//! The leaders of the shards.
-//!
-//! The routing view knows which nodes answer, and drops wrong claims. Gossip cannot do that: a wrong claim with a high
-//! term would hide the real leader. So gossip only adds leaders that the view does not know.
+//! The coordinator of the Raft groups, and a view of the tracker that routes all requests.
 
 use crate::driver::client::Client;
 use crate::driver::reshape::{Decided, Unchanged, child_at, middle, reshape};
 use crate::embed::memberlist::ShardLeaderInfo;
 use crate::embed::{NodeId, ShardId};
 use crate::error::CacheError;
-use crate::node::gossip::Membership;
 use crema_core::Term;
-use crema_gossip::LeaderEntry;
-use crema_shard::RoutingView;
+use crema_shard::ShardRoute;
 use crema_shard::shape::{Change, Goal, Objection};
 use std::collections::BTreeMap;
-use std::sync::Weak;
 
 /// The number of shards and replicas. An existing cluster keeps its number of shards.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,8 +34,8 @@ pub struct Coordinator {
 }
 
 impl Coordinator {
-    pub(crate) fn new(client: Client, membership: Weak<Membership>) -> Self {
-        Coordinator { tracker: ShardLeaderTracker { client, membership } }
+    pub(crate) fn new(client: Client) -> Self {
+        Coordinator { tracker: ShardLeaderTracker { client } }
     }
 
     /// The known leaders.
@@ -117,12 +111,10 @@ impl Coordinator {
     }
 }
 
-/// The shard leaders that this node knows. They are hints, because an election can change them.
+/// The leaders to which this node sends its requests. They are hints, because an election can change them.
 #[derive(Clone, Debug)]
 pub struct ShardLeaderTracker {
     client: Client,
-    /// Weak, so that a tracker does not keep the gossip of a stopped node running.
-    membership: Weak<Membership>,
 }
 
 impl ShardLeaderTracker {
@@ -138,93 +130,15 @@ impl ShardLeaderTracker {
 
     /// Leader and term of a data shard. `None` if nothing is known.
     pub fn leader_info(&self, shard_id: ShardId) -> Option<ShardLeaderInfo> {
-        let gossip = self.membership.upgrade();
-        let hint = gossip.and_then(|membership| membership.gossip().tracker().entry(crema_core::ShardId(shard_id)));
-        select_leader(&self.client.view(), shard_id, hint)
+        self.client.view().shard(crema_core::ShardId(shard_id)).and_then(info_of)
     }
 
     /// The same for all data shards, in ascending order.
     pub fn all_leader_infos(&self) -> Vec<ShardLeaderInfo> {
-        let hint = self.membership.upgrade().map(|membership| membership.gossip().tracker().entries());
-        let hint = hint.unwrap_or_default();
-        let view = self.client.view();
-        let info = |shard: u32| select_leader(&view, shard, hint.get(&crema_core::ShardId(shard)).copied());
-        if view.shards.is_empty() {
-            return hint.keys().filter_map(|shard| info(shard.0)).collect();
-        }
-        view.shards.iter().filter_map(|shard| info(shard.id.0)).collect()
+        self.client.view().shards.iter().filter_map(info_of).collect()
     }
 }
 
-/// Prefers the routing view. Without a leader there, uses gossip with a later term.
-fn select_leader(view: &RoutingView, shard: ShardId, hint: Option<LeaderEntry>) -> Option<ShardLeaderInfo> {
-    let id = crema_core::ShardId(shard);
-    if id.is_meta() {
-        return None;
-    }
-    let route = match view.shard(id) {
-        Some(route) => Some(route),
-        None if view.shards.is_empty() => None,
-        None => return None,
-    };
-    let known = route.filter(|route| route.term > Term(0)).map(|route| (route.leader, route.term));
-    let hint = hint.map(|entry| (entry.leader, entry.term));
-    let (leader, term) = match (known, hint) {
-        (Some((None, term)), Some(hint)) if hint.0.is_some() && hint.1 > term => hint,
-        (Some(known), _) => known,
-        (None, hint) => hint?,
-    };
-    Some(ShardLeaderInfo { shard_id: shard, leader: leader.map(|node| node.0), term: term.0 })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crema_core::{Epoch, NodeId as Id, SlotRange};
-    use crema_shard::ShardRoute;
-
-    fn view(leader: Option<u64>, term: u64) -> RoutingView {
-        let route = ShardRoute {
-            range: SlotRange { start: 0, end: 16_384 },
-            leader: leader.map(Id),
-            term: Term(term),
-            ..ShardRoute::default()
-        };
-        RoutingView::default().with_shards(vec![route])
-    }
-
-    fn hint(leader: Option<u64>, term: u64) -> Option<LeaderEntry> {
-        Some(LeaderEntry { leader: leader.map(Id), term: Term(term), epoch: Epoch(1) })
-    }
-
-    #[test]
-    fn gossip_is_used_if_the_view_knows_no_leader() {
-        let leader = |view: &RoutingView, hint| select_leader(view, 0, hint).map(|info| (info.leader, info.term));
-        for (known, gossip, expected) in [
-            (view(Some(1), 5), None, Some((Some(1), 5))),
-            (view(Some(1), 5), hint(Some(2), 4), Some((Some(1), 5))),
-            // The view receives the same claim, which may be wrong.
-            (view(Some(1), 5), hint(Some(2), 1_000_000), Some((Some(1), 5))),
-            (view(None, 5), hint(Some(2), 6), Some((Some(2), 6))),
-            // The node has left, but no later term has begun.
-            (view(Some(1), 5), hint(None, 5), Some((Some(1), 5))),
-            (view(None, 5), hint(Some(1), 5), Some((None, 5))),
-            (view(Some(1), 5), hint(None, 6), Some((Some(1), 5))),
-            (view(None, 5), hint(None, 1_000_000), Some((None, 5))),
-            (view(None, 0), hint(Some(2), 1), Some((Some(2), 1))),
-            (view(None, 0), None, None),
-            (RoutingView::default(), hint(Some(2), 1), Some((Some(2), 1))),
-            (RoutingView::default(), None, None),
-        ] {
-            assert_eq!(leader(&known, gossip), expected, "{known:?} and {gossip:?}");
-        }
-    }
-
-    #[test]
-    fn only_data_shards_that_exist_have_leaders() {
-        let meta = crema_core::ShardId::META.0;
-        assert_eq!(select_leader(&view(Some(1), 5), 1, hint(Some(2), 9)), None, "there is one shard");
-        assert_eq!(select_leader(&RoutingView::default(), meta, hint(Some(2), 9)), None);
-        assert_eq!(select_leader(&view(Some(1), 5), meta, hint(Some(2), 9)), None);
-    }
+fn info_of(&ShardRoute { id, leader, term, .. }: &ShardRoute) -> Option<ShardLeaderInfo> {
+    (term > Term(0)).then(|| ShardLeaderInfo { shard_id: id.0, leader: leader.map(|node| node.0), term: term.0 })
 }

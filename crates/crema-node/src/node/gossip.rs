@@ -3,7 +3,7 @@
 //! ```text
 //!   gossip --members-----> address book --set_reach----> peers      cluster's table --view hook--> address book
 //!   gossip --events------> EventDeduplicator --new events--> EventHub (subscribers)
-//!   gossip --leaders-----> LeaderHints, NodeGone ------> driver
+//!   gossip --leaders-----> ShardLeaderInfo, NodeGone --> driver --> ShardLeaderTracker
 //!   driver --led---------> publish ---------------------> gossip
 //!   gossip ended, or superseded although this process is registered --> restart with a higher generation
 //! ```
@@ -16,11 +16,11 @@ use crate::net::address::socket_addr;
 use crate::node::address_book::{AddressBook, dialable, update_addresses};
 use crate::peers::PeersHandle;
 use arc_swap::ArcSwap;
-use crema_core::{Incarnation, NodeId, ShardId};
+use crema_core::{Incarnation, NodeId, ShardId, ShardLeaderInfo};
 use crema_gossip::events::{EventHub, EventReceiver};
 use crema_gossip::view::MAX_MEMBERS;
-use crema_gossip::{Gossip, GossipConfig, GossipError, GossipUpdate, LeaderEntry, Member, MemberEvent, MemberState};
-use crema_shard::{LeaderHint, LedShard, RoutingView};
+use crema_gossip::{Gossip, GossipConfig, GossipError, GossipUpdate, Member, MemberEvent, MemberState};
+use crema_shard::{LedShard, RoutingView};
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -225,13 +225,10 @@ async fn follow(gossip: &Gossip, context: &mut GossipContext) -> End {
         // Many elections become one input for the driver.
         while let Some(update) = next {
             match update {
-                GossipUpdate::Leader { shard, leader, term, .. } => {
+                GossipUpdate::Leader(info) => {
                     // Keep the order between the loss of a node and the claim of its successor.
                     send_gone(&context.driver, &mut gone).await;
-                    // The driver knows its own leaderships better than gossip.
-                    if leader != this {
-                        hints.push(LeaderHint { shard, leader, term });
-                    }
+                    hints.push(info);
                 }
                 GossipUpdate::Gone(node) => {
                     send_hints(&context.driver, &mut hints).await;
@@ -356,15 +353,11 @@ impl EventDeduplicator {
     }
 }
 
-fn known_leaders(gossip: &Gossip, this: NodeId) -> Vec<LeaderHint> {
-    let hint = |(shard, entry): (ShardId, LeaderEntry)| {
-        let leader = entry.leader.filter(|leader| *leader != this)?;
-        Some(LeaderHint { shard, leader, term: entry.term })
-    };
-    gossip.tracker().entries().into_iter().filter_map(hint).collect()
+fn known_leaders(gossip: &Gossip, this: NodeId) -> Vec<ShardLeaderInfo> {
+    gossip.claims().all_latest().into_iter().filter(|info| info.leader != this).collect()
 }
 
-async fn send_hints(driver: &DriverHandle, hints: &mut Vec<LeaderHint>) {
+async fn send_hints(driver: &DriverHandle, hints: &mut Vec<ShardLeaderInfo>) {
     if !hints.is_empty() {
         let _ = driver.send(Input::LeaderHints(std::mem::take(hints))).await;
     }
@@ -729,6 +722,10 @@ mod tests {
         let second = ours.gossip();
         assert_eq!(second.addr(), addr, "the address is the same");
         assert!(second.generation() > by);
-        assert_eq!(second.tracker().get_leader(ShardId(3)), Some(NodeId(1)), "its leaderships are published again");
+        assert_eq!(
+            second.claims().latest(ShardId(3)).map(|info| info.leader),
+            Some(NodeId(1)),
+            "its leaderships are published again"
+        );
     }
 }

@@ -127,7 +127,7 @@ pub(super) fn metric_sources(
     if let Some(membership) = membership.cloned() {
         sources.push(Box::new(move |into| {
             let gossip = membership.gossip();
-            metrics::gossip_samples(&gossip.stats(), gossip.tracker().conflicts(), into)
+            metrics::gossip_samples(&gossip.stats(), gossip.claims().conflicts(), into)
         }));
     }
     if let Some(log) = log {

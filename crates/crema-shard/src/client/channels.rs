@@ -110,7 +110,7 @@ impl Channels {
     /// Delivers the messages whose turn has come.
     pub(super) fn deliver(&mut self, cx: &mut Context, pubsub: &PubSub, now: Now) {
         while cx.out.deliveries.len() < MAX_DELIVERIES_PER_POLL {
-            let Some(due) = self.inbox.next(|shard| cx.router.claim(shard).term, now.mono) else { return };
+            let Some(due) = self.inbox.next(|shard| cx.leaders.claim(shard).term, now.mono) else { return };
             let Ok(NodeRequest::Offer(Offer { kind, channel, payload, sent, .. })) = NodeRequest::decode(&due.request)
             else {
                 continue;

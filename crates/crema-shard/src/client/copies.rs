@@ -131,7 +131,7 @@ impl CopyWaits {
         wait.unanswered = 0;
         for (shard, count) in wait.shards.iter_mut().filter(|(_, count)| count.copies < count.wanted) {
             let body = RequestBody::Copies { index: count.index, on_disk: wait.request.on_disk };
-            let leader = cx.router.claim(*shard).leader;
+            let leader = cx.leaders.claim(*shard).leader;
             cx.requests.extend(leader.map(|node| (node, Request { shard: *shard, id: wait.id, body, splits: 0 })));
             count.is_asked = leader.is_some();
             wait.unanswered += usize::from(count.is_asked);

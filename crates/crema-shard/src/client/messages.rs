@@ -147,7 +147,7 @@ impl Messages {
     ) -> Vec<ShardRequest> {
         let Some(state) = &cx.state else { return Vec::new() };
         self.pubsub.follow_settings(&state.shared);
-        let is_led = |shard| cx.router.claim(shard).leader == Some(cx.config.node);
+        let is_led = |shard| cx.leaders.claim(shard).leader == Some(cx.config.node);
         let shards = Shards {
             tracker: cx.config.process().tracker(),
             map: slots,
@@ -205,7 +205,7 @@ impl Messages {
     pub(super) fn tick(&mut self, cx: &mut Context, slots: &SlotMap, now: Now) {
         self.pubsub.questions.tick(now.mono, |node| cx.links.is_busy(node), &mut cx.out.completions);
         let shards = slots.within(SlotRange::ALL).iter();
-        let leaders = shards.map(|(range, shard)| (Slot(range.start), cx.router.claim(*shard).leader));
+        let leaders = shards.map(|(range, shard)| (Slot(range.start), cx.leaders.claim(*shard).leader));
         self.pubsub.follow_leaders(cx.config.node, leaders, &mut cx.out.deliveries);
         self.channels.tick(cx, &mut self.pubsub, now);
         self.watch_trackers(cx, now);

@@ -295,7 +295,7 @@ impl Clients {
             self.next_round += 1;
             let mark = KIND_INDEX | self.next_round;
             self.followers.began(shard, mark, now.mono);
-            match cx.router.claim(shard).leader {
+            match cx.leaders.claim(shard).leader {
                 Some(leader) => {
                     cx.requests.push((leader, Request { shard, id: mark, body: RequestBody::ReadIndex, splits: 0 }))
                 }

@@ -50,7 +50,7 @@ impl Clients {
         let from = self.next_asked % groups.len();
         for i in (from..groups.len()).chain(0..from) {
             let group = groups[i];
-            if cx.router.claim(group).leader.is_some() {
+            if cx.leaders.claim(group).leader.is_some() {
                 continue;
             }
             if asked == ASKED_AT_ONCE {

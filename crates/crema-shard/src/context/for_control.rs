@@ -69,15 +69,15 @@ impl<'a> ControlContext<'a> {
     // ---- routing ---------------------------------------------------------------------------------------------------
 
     pub(crate) fn accept_hint(&mut self, shard: ShardId) {
-        self.0.accept_hint(shard);
+        self.0.leaders.accept(shard);
     }
 
     pub(crate) fn reject_hint(&mut self, shard: ShardId) {
-        self.0.reject_hint(shard);
+        self.0.leaders.reject(shard);
     }
 
     pub(crate) fn forget_refuted_hints(&mut self) {
-        self.0.router.forget_refuted();
+        self.0.leaders.forget_refuted();
     }
 
     pub(crate) fn set_down(&mut self, down: BTreeMap<ShardId, Down>) {

@@ -23,10 +23,10 @@ use crate::links::Links;
 use crate::message::shared::Edits;
 use crate::message::{Channel, Control, Request, encode_control};
 use crate::replicas::{ReplicaOptions, Replicas};
-use crate::router::Router;
+use crate::tracker::ShardLeaderTracker;
 use crate::view::Down;
 use crema_core::version::{LARGE_VERSION, USERS_VERSION};
-use crema_core::{Epoch, Incarnation, MonoTime, NodeId, ShardId, Term};
+use crema_core::{Epoch, Incarnation, MonoTime, NodeId, ShardId};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -41,9 +41,7 @@ pub(crate) struct Context {
     pub(crate) links: Links,
 
     // The leaders of groups.
-    pub(crate) router: Router,
-    /// Hints that proved wrong, with their terms. They are ignored.
-    rejected_hints: BTreeMap<ShardId, Term>,
+    pub(crate) leaders: ShardLeaderTracker,
     /// Why groups have no leader, by the last census.
     down: BTreeMap<ShardId, Down>,
 
@@ -83,8 +81,7 @@ impl Context {
             lineage: Arc::default(),
             replicas,
             links: Links::new((config.node, config.process()), config.timing, config.entropy[0] as u32, now),
-            router: Router::default(),
-            rejected_hints: BTreeMap::new(),
+            leaders: ShardLeaderTracker::default(),
             down: BTreeMap::new(),
             draining: false,
             share: WHOLE_SHARE,

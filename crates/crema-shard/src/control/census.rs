@@ -202,7 +202,7 @@ pub(super) fn answer(
 ) {
     for shard in groups {
         // It no longer leads.
-        if cx.router.claim(*shard).leader == Some(from) {
+        if cx.leaders.claim(*shard).leader == Some(from) {
             cx.reject_hint(*shard);
         }
     }
@@ -223,7 +223,7 @@ fn leaderless(cx: &Context) -> Vec<ShardId> {
 fn report(cx: &Context, groups: &[ShardId], version: (u32, Epoch), accepted_generation: u32) -> Report {
     let state = cx.state.as_ref();
     let group = |shard: &ShardId| {
-        let claim = cx.router.claim(*shard);
+        let claim = cx.leaders.claim(*shard);
         let replica = cx.replicas.get(*shard);
         GroupReport {
             shard: *shard,

@@ -58,7 +58,7 @@ impl TableFreshness {
         let is_known = |node| node == cx.config.node || live().any(|(id, peer)| *id == node && peer.epoch > Epoch(0));
         let voters = || state.nodes.iter().filter(|(_, record)| record.approved).map(|(node, _)| *node);
         let has_majority = 2 * voters().filter(|node| is_known(*node)).count() > voters().count();
-        let leader = cx.router.claim(ShardId::META).leader.filter(|node| *node != cx.config.node);
+        let leader = cx.leaders.claim(ShardId::META).leader.filter(|node| *node != cx.config.node);
         // Some shards can have a majority although the meta group has none.
         let has_waited = live()
             .any(|(id, peer)| is_known(*id) && peer.live_since.is_some_and(|at| now.since(at) >= WAIT_FOR_TABLES));
@@ -70,7 +70,7 @@ impl TableFreshness {
 
     /// Call this with each tick. Only the leader counts: the table of another node may not be durable.
     pub(crate) fn tick(&mut self, cx: &mut ControlContext<'_>, now: MonoTime) {
-        let (own, leader) = (cx.epoch(), cx.router.claim(ShardId::META).leader.filter(|_| cx.state.is_some()));
+        let (own, leader) = (cx.epoch(), cx.leaders.claim(ShardId::META).leader.filter(|_| cx.state.is_some()));
         let ahead =
             leader.filter(|node| cx.links.is_live(*node) && cx.links.peer(*node).is_some_and(|peer| peer.epoch > own));
         self.lag.take_if(|lag| lag.epoch != own || ahead.is_none());

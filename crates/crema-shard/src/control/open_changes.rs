@@ -34,7 +34,7 @@ pub(super) fn describe(cx: &Context, waits_for_backup: bool, next: Option<Option
     }
     if let Some(pair @ [left, right]) = state.shape.merge {
         let moves = pair.iter().any(|shard| state.moving(*shard).is_some());
-        let is_apart = cx.router.claim(left).leader != cx.router.claim(right).leader;
+        let is_apart = cx.leaders.claim(left).leader != cx.leaders.claim(right).leader;
         let otherwise = match () {
             () if moves => "a move to the same nodes",
             () if is_apart => "a leader transfer",

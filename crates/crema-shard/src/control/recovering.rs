@@ -431,7 +431,7 @@ impl Recovering {
             return Ok(None);
         }
         if !meta_lost {
-            if cx.router.claim(ShardId::META).leader.is_none() {
+            if cx.leaders.claim(ShardId::META).leader.is_none() {
                 let why = result.waiting.iter().find(|(s, _)| s.is_meta()).map(|(_, why)| why.clone());
                 let why = why.unwrap_or_else(|| "the meta group is electing a leader: try again".to_owned());
                 return Err(format!("shards can be re-created only while the meta group has a leader: {why}"));
@@ -505,7 +505,7 @@ impl Recovering {
                 epoch: Epoch(0),
                 recreated_by: recreated_by.unwrap_or(c.node),
                 index: Default::default(),
-                term: cx.router.claim(shard).term,
+                term: cx.leaders.claim(shard).term,
             }
         };
         let recreate: Vec<Recreation> = base.groups().map(begin).collect();

@@ -189,7 +189,7 @@ pub(crate) fn ask_for_change(cx: &mut ControlContext<'_>, change: Change, pass_o
 }
 
 fn knows_all_leaders(cx: &Context, state: &MetaState) -> bool {
-    state.groups().all(|id| cx.router.claim(id).leader.is_some())
+    state.groups().all(|id| cx.leaders.claim(id).leader.is_some())
 }
 
 fn propose_change(cx: &mut ControlContext<'_>, change: Change, reason: Reason, now: Now) {

@@ -38,7 +38,7 @@ impl LoadReporter {
         let leased = cx.replicas.iter().filter_map(|r| r.group().published()).map(|published| published.reads()).sum();
         let (cross_shard_before, leased_before) = std::mem::replace(&mut self.totals, (cross_shard, leased));
         let has_rules = cx.state.as_ref().is_some_and(|state| state.shape.goal == Goal::Rules);
-        let leader = cx.router.claim(ShardId::META).leader.filter(|_| has_rules)?;
+        let leader = cx.leaders.claim(ShardId::META).leader.filter(|_| has_rules)?;
         let since = |total: u64, before: u64| u32::try_from(total.saturating_sub(before)).unwrap_or(u32::MAX);
         let size = |replica: &Replica| {
             let table = replica.machine().data().filter(|_| replica.leadership().leads)?.table();

@@ -42,6 +42,7 @@ use crate::replicas::Replicas;
 use crate::replicas::restart::Restart;
 use crate::replicas::uses;
 use crate::shape::{Change, Objection};
+use crate::tracker::Source;
 use crate::view::RoutingView;
 use crema_core::{MonoTime, NodeId, Now, ShardId};
 use std::sync::Arc;
@@ -155,7 +156,7 @@ impl Host {
                 }
             }
             Input::SendDropped { peer, channel } => self.send_dropped(now, peer, channel),
-            Input::LeaderHint(hint) => self.leader_hint(hint),
+            Input::LeaderHint(hint) => self.leader_hint(hint, Source::Gossip),
             Input::NodeGone(node) => self.node_gone(node),
             // The shell.
             Input::Tick { leases_used, keys_used } => {

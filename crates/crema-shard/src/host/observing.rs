@@ -5,6 +5,7 @@ use crate::context::Context;
 use crate::effect::Note;
 use crate::histogram::Histogram;
 use crate::message::{Control, MAX_NODE_REPORT_BYTES};
+use crate::tracker::Source;
 use crate::txn::TxnCounts;
 use bytes::Bytes;
 use crema_core::version::REPORTS_VERSION;
@@ -100,6 +101,31 @@ impl Observing {
             ("frames_refused", "Frames of other nodes that did not decode", own.frames_refused),
             ("frames_relayed", "Frames that this node passed on between two other nodes", own.frames_relayed),
             ("requests_forwarded", "Requests that this node sent to another node", own.requests_forwarded),
+            (
+                "routes_from_replicas",
+                "New leaders that this node has first learnt from its own replica",
+                cx.leaders.routes_from(Source::Replica),
+            ),
+            (
+                "routes_from_gossip",
+                "New leaders that this node has first learnt from gossip",
+                cx.leaders.routes_from(Source::Gossip),
+            ),
+            (
+                "routes_from_redirects",
+                "New leaders that this node has first learnt from a refused request",
+                cx.leaders.routes_from(Source::Redirect),
+            ),
+            (
+                "routes_from_questions",
+                "New leaders that this node has had to ask for",
+                cx.leaders.routes_from(Source::Question),
+            ),
+            (
+                "routes_from_splits",
+                "New leaders that this node has expected after a split",
+                cx.leaders.routes_from(Source::Split),
+            ),
             ("requests_retried", "Times that this node sent the open requests of a shard again", retries),
             ("digest_mismatches", "Times that a replica of this node differed from its leader", own.digest_mismatches),
             ("replicas_failed", "Replicas of this node that stopped because of a fault", own.replicas_failed),

@@ -2,7 +2,6 @@
 
 use super::Host;
 use crate::control;
-use crate::input::LeaderHint;
 use crate::limits::WHOLE_SHARE;
 use crate::links::link::Received;
 use crate::links::paths::Path;
@@ -12,9 +11,10 @@ use crate::message::{
     KIND_REQUESTS, decode_answers, decode_backup, decode_bulky_answer, decode_bulky_request, decode_chunk,
     decode_chunk_ack, decode_control, decode_envelopes, decode_relayed, decode_requests,
 };
+use crate::tracker::Source;
 use bytes::Bytes;
 use crema_core::version::HEALTH_VERSION;
-use crema_core::{CodecError, Incarnation, NodeId, Now, Process, ShardId, Term};
+use crema_core::{CodecError, Incarnation, NodeId, Now, Process, ShardId, ShardLeaderInfo, Term};
 use std::time::Duration;
 
 impl Host {
@@ -79,7 +79,7 @@ impl Host {
         cx.replicas.node_down(node, &mut cx.out);
         // If it is short of memory, it will report that again.
         cx.replicas.set_share(node, WHOLE_SHARE);
-        cx.router.node_gone(node);
+        cx.leaders.node_gone(node);
         self.clients.node_lost(cx, node, now);
         cx.view_stale = true;
     }
@@ -138,8 +138,8 @@ impl Host {
         }
     }
 
-    pub(super) fn leader_hint(&mut self, hint: LeaderHint) {
-        if self.cx.learn_hint(hint) {
+    pub(super) fn leader_hint(&mut self, hint: ShardLeaderInfo, source: Source) {
+        if self.cx.learn_hint(hint, source) {
             self.clients.route_changed(&mut self.cx, hint.shard);
         }
     }
@@ -147,7 +147,7 @@ impl Host {
     /// Gossip reports that a node is gone. Ignored while its heartbeats arrive.
     pub(super) fn node_gone(&mut self, node: NodeId) {
         if !self.cx.links.is_live(node) {
-            for shard in self.cx.router.node_gone(node) {
+            for shard in self.cx.leaders.node_gone(node) {
                 self.clients.route_changed(&mut self.cx, shard);
             }
         }
@@ -169,7 +169,7 @@ impl Host {
             return;
         }
         for (group, term) in groups {
-            if self.cx.learn(group, Some(from), term) {
+            if self.cx.learn(group, Some(from), term, Source::Question) {
                 self.clients.route_changed(&mut self.cx, group);
             }
         }

@@ -4,11 +4,10 @@ use super::Host;
 use crate::cluster::table::{Lineage, MetaState, NO_INCARNATION};
 use crate::control::{self, NewTable};
 use crate::effect::Note;
-use crate::input::LeaderHint;
 use crate::replica::Leading;
-use crate::router::Claim;
+use crate::tracker::{Claim, Source};
 use crema_core::version::SPLIT_VERSION;
-use crema_core::{NodeId, Now, ShardId};
+use crema_core::{NodeId, Now, ShardId, ShardLeaderInfo};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -100,7 +99,7 @@ impl Host {
         }
         let before = std::mem::replace(&mut cx.lineage, Arc::new(lineage));
         let (known, has_ended) = (before.ids(), |shard| state.end_of(shard).is_some());
-        cx.router.set_shards(state.shards.len());
+        cx.leaders.set_shards(state.shards.len());
         self.clients.follow_slots(cx, state, &before, now);
         self.transactions.follow_slots(has_ended);
         self.with_backups(now, |backups, cx| backups.slots_changed(cx, now));
@@ -108,9 +107,9 @@ impl Host {
             self.leadership_changed(child, now);
             // Its first leader is on the node of its parent's leader.
             let parent =
-                state.shard(child).and_then(|child| child.origin).map(|origin| self.cx.router.claim(origin.parent));
+                state.shard(child).and_then(|child| child.origin).map(|origin| self.cx.leaders.claim(origin.parent));
             if let Some(Claim { leader: Some(leader), term }) = parent {
-                self.leader_hint(LeaderHint { shard: child, leader, term });
+                self.leader_hint(ShardLeaderInfo { shard: child, leader, term }, Source::Split);
             }
             self.clients.route_changed(&mut self.cx, child);
         }

@@ -6,8 +6,8 @@ use crate::control::{ControlPlane, OpenChange};
 use crate::disk_room::{DiskRoom, DiskSpace};
 use crate::histogram::Histogram;
 use crate::members::Member;
-use crate::router::Claim;
 use crate::slot_map::SlotMap;
+use crate::tracker::Claim;
 use crate::txn::TxnCounts;
 use crate::view::{NodeRoute, RoutingView, ShardRoute, Standing};
 use bytes::Bytes;
@@ -143,7 +143,7 @@ impl Report<'_> {
         };
         let Some(state) = &self.cx.state else { return view };
         view.uuid = Some(state.uuid);
-        view.meta_leader = self.cx.router.claim(ShardId::META).leader;
+        view.meta_leader = self.cx.leaders.claim(ShardId::META).leader;
         view.meta_down = self.cx.down(ShardId::META).cloned();
         view.generation = state.generation;
         view.cluster_version = state.cluster_version;
@@ -157,7 +157,7 @@ impl Report<'_> {
         view.shards = state
             .live()
             .map(|(shard, placement)| {
-                let claim = self.cx.router.claim(shard);
+                let claim = self.cx.leaders.claim(shard);
                 ShardRoute {
                     id: shard,
                     range: placement.range,
@@ -259,7 +259,7 @@ impl Report<'_> {
                 "{unfilled} of this node's {all} replicas are not voters yet: they are receiving data"
             ));
         }
-        let leaderless = state.groups().filter(|s| self.cx.router.claim(*s).leader.is_none()).count();
+        let leaderless = state.groups().filter(|s| self.cx.leaders.claim(*s).leader.is_none()).count();
         if leaderless > 0 {
             return Some(format!("{leaderless} of {} groups have no known leader", state.groups().count()));
         }
@@ -288,7 +288,7 @@ impl Report<'_> {
         let mut status = HostStatus {
             uuid: self.cx.state.as_ref().map(|s| s.uuid),
             epoch: self.cx.epoch(),
-            meta_leader: self.cx.router.claim(ShardId::META).leader,
+            meta_leader: self.cx.leaders.claim(ShardId::META).leader,
             moves_open: self.control.moves_open(self.cx),
             disk: self.cx.replicas.disk_space().space.map(|space| DiskStatus {
                 space,
@@ -300,7 +300,7 @@ impl Report<'_> {
         let state = self.cx.state.as_ref();
         status.meta = state.map_or_else(Vec::new, |s| self.placed(s, ShardId::META));
         for (shard, state) in state.iter().flat_map(|state| state.live().map(move |(shard, _)| (shard, state))) {
-            let Claim { leader, term, .. } = self.cx.router.claim(shard);
+            let Claim { leader, term, .. } = self.cx.leaders.claim(shard);
             let own = self.cx.replicas.get(shard).map(|r| {
                 let sizes = r.machine().data().map(|m| (m.keys(), m.bytes(), m.table().types(), m.removed()));
                 let (keys, bytes, types, removed) = sizes.unwrap_or_default();

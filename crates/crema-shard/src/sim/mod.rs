@@ -10,11 +10,11 @@
 
 use crate::{
     Account, Channel, CheckpointChange, ClientRequest, ClientResult, ConnId, Delivery, Effects, Host,
-    Input as HostInput, JobId, LeaderHint, RecoverResult, Reservation, TaskId, Token, VoterResult,
+    Input as HostInput, JobId, RecoverResult, Reservation, TaskId, Token, VoterResult,
 };
 use bytes::Bytes;
 use crema_core::job::{Job, JobResult, Shards, WithoutScripts};
-use crema_core::{ClusterUuid, Incarnation, MonoTime, NodeId, Now, Process, ShardId, SlotRange, Term};
+use crema_core::{ClusterUuid, Incarnation, MonoTime, NodeId, Now, Process, ShardId, ShardLeaderInfo, SlotRange, Term};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap, VecDeque};
 use std::sync::Arc;
@@ -147,7 +147,7 @@ enum Event {
     Hint {
         to: NodeId,
         process: u64,
-        hint: LeaderHint,
+        hint: ShardLeaderInfo,
     },
     Gossip,
     Reader(u64),
@@ -501,7 +501,7 @@ impl World {
             Event::Gossip => {
                 // Nodes may have missed earlier gossip.
                 for (shard, (term, leader)) in self.claims.clone() {
-                    self.gossip_claim(LeaderHint { shard, leader, term });
+                    self.gossip_claim(ShardLeaderInfo { shard, leader, term });
                 }
                 self.at(self.now + GOSSIP_PERIOD, Event::Gossip);
             }

@@ -3,9 +3,10 @@
 use super::options::Block;
 use super::{BREAK_AFTER, Event, Input, Link, MS, S, World};
 use crate::message::{Envelope, KIND_RAFT, KIND_RELAYED, encode_envelope};
-use crate::{Channel, Input as HostInput, LeaderHint};
+use crate::{Channel, Input as HostInput};
 use bytes::Bytes;
 use crema_core::NodeId;
+use crema_core::ShardLeaderInfo;
 
 /// Bytes per peer that a heartbeat or vote may wait for: the largest window of [`crate::links::link`] and one part.
 const URGENT_BEHIND: u64 = crate::links::link::MAX_LARGE_WINDOW + crate::links::link::PART_BYTES as u64;
@@ -153,7 +154,7 @@ impl World {
         }
     }
 
-    pub(super) fn gossip_claim(&mut self, hint: LeaderHint) {
+    pub(super) fn gossip_claim(&mut self, hint: ShardLeaderInfo) {
         let Some((from, to)) = self.conditions.gossip else { return };
         for node in self.ids().into_iter().filter(|n| *n != hint.leader) {
             let at = self.now + self.rng.range(from, to);
@@ -170,7 +171,7 @@ impl World {
     }
 
     /// Sends false gossip about a leader.
-    pub fn gossip_lie(&mut self, to: NodeId, lie: LeaderHint) {
+    pub fn gossip_lie(&mut self, to: NodeId, lie: ShardLeaderInfo) {
         self.trace.note(
             self.now,
             format!("{to:?} receives false gossip: {:?} leads {:?} in {}", lie.leader, lie.shard, lie.term),
@@ -179,7 +180,7 @@ impl World {
     }
 
     /// Sends `to` gossip about a leader.
-    pub fn gossip_hint(&mut self, to: NodeId, hint: LeaderHint) {
+    pub fn gossip_hint(&mut self, to: NodeId, hint: ShardLeaderInfo) {
         self.input(to, HostInput::LeaderHint(hint));
     }
 

@@ -4,10 +4,8 @@ use super::clients::merges_at;
 use super::disk::{DiskError, Written};
 use super::{Event, Finished, Input, LiveNode, MS, Stepped, US, World};
 use crate::message::decode_relayed;
-use crate::{
-    BadFrame, Channel, ClientResult, Completion, Effects, Host, Input as HostInput, LeaderHint, Note, Reservation,
-};
-use crema_core::{NodeId, Now, Reply};
+use crate::{BadFrame, Channel, ClientResult, Completion, Effects, Host, Input as HostInput, Note, Reservation};
+use crema_core::{NodeId, Now, Reply, ShardLeaderInfo};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -253,7 +251,7 @@ impl World {
             self.trace.note(self.now, format!("{id:?} leads {:?} in term {}", led.shard, led.term));
             let claim = self.claims.entry(led.shard).or_insert((led.term, id));
             *claim = (led.term, id).max(*claim);
-            self.gossip_claim(LeaderHint { shard: led.shard, leader: id, term: led.term });
+            self.gossip_claim(ShardLeaderInfo { shard: led.shard, leader: id, term: led.term });
         }
         self.recoveries.extend(effects.recoveries.drain(..).map(|(_, result)| (id, result)));
         for (request, result) in effects.voters.drain(..) {

@@ -2,9 +2,9 @@
 
 use super::*;
 use crema_core::operation::string::Get;
-use crema_core::{Found, KeyRef, Op, Reply, Seen, Term};
+use crema_core::{Found, KeyRef, Op, Reply, Seen, ShardLeaderInfo, Term};
+use crema_shard::ReadLevel;
 use crema_shard::message::KIND_RAFT;
-use crema_shard::{LeaderHint, ReadLevel};
 
 /// A reader between two of its steps.
 pub(super) enum Reader {
@@ -91,7 +91,7 @@ fn a_read_index_after_a_transfer_covers_all_acknowledged_writes() {
         Block { from: None, to: Some(third), kind: Some(KIND_RAFT) },
     ];
     let term = s.replica(next).map_or(Term(0), |r| r.leadership().term);
-    s.world.gossip_hint(third, LeaderHint { shard: SHARD, leader: next, term });
+    s.world.gossip_hint(third, ShardLeaderInfo { shard: SHARD, leader: next, term });
     s.run(10);
     s.world.trace.keep_all();
     let before = s.world.trace.events();
@@ -119,7 +119,7 @@ fn a_read_index_request_is_not_forwarded() {
     // Prevents elections.
     s.world.blocks.push(Block { from: None, to: None, kind: Some(KIND_RAFT) });
     s.run(100);
-    let lie = |leader| LeaderHint { shard: SHARD, leader, term: Term(50) };
+    let lie = |leader| ShardLeaderInfo { shard: SHARD, leader, term: Term(50) };
     s.world.gossip_hint(a, lie(b));
     s.world.gossip_hint(b, lie(a));
     s.run(5);

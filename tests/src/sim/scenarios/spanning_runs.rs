@@ -62,7 +62,7 @@ fn no_write_follows_a_command_whose_shard_is_down() {
 #[test]
 fn a_full_shard_refuses_single_commands() {
     finds(Mutant::RunIgnoresMemory, |seed| {
-        let memory = MemoryOptions { max_memory: 200_000, eviction: None, ..MemoryOptions::default() };
+        let memory = MemoryOptions { max_memory: 200_000, eviction: None };
         let mut s = Scenario::with_shards(Options { seed, shards: 4, memory, ..Options::default() }, |world| {
             world.worker = run_job
         });
@@ -90,7 +90,7 @@ fn each_command_runs_once_through_a_failover_or_a_split_at_any_step() {
         s.run(ms);
         match leaders.get(fault) {
             Some(leader) => _ = s.world.kill(*leader),
-            None => _ = s.world.reshape(node, Change::Split(ShardId(3), Slot(14_000))),
+            None => s.world.reshape(node, Change::Split(ShardId(3), Slot(14_000))),
         }
         let mut replies = sent.map(|sent| s.text_of(sent));
         replies.sort();

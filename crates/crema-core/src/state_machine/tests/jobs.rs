@@ -389,7 +389,16 @@ fn the_writes_of_a_script_count_as_scratch_memory_while_their_replies_are_guesse
     other.run(0, &[plain("setrange old 5000000 x")]);
     let (position, used, reserve) =
         (other.m.position(), other.m.used(), Reserve { headroom: 64 << 20, ..Reserve::default() });
-    let locked = LockedShard { position, range: crate::slots_of(DB), stamp, wall_offset: 0, used, limits, reserve };
+    let locked = LockedShard {
+        has_key_locks: false,
+        position,
+        range: crate::slots_of(DB),
+        stamp,
+        wall_offset: 0,
+        used,
+        limits,
+        reserve,
+    };
     let others = vec![Opened::Locked(crate::ShardId(1), locked, Default::default(), None)];
 
     let lines = script(&Vec::from_iter((0..1_000).map(|key| format!("set {key} {}", "v".repeat(1_000)))));

@@ -300,7 +300,7 @@ impl State {
         };
         let cache_client = open(client.clone());
         let name = format!("{}.{}", node.0, self.started);
-        let coordinator = Some(Arc::new(Coordinator::new(client.clone(), std::sync::Weak::new())));
+        let coordinator = Some(Arc::new(Coordinator::new(client.clone())));
         let own = OwnNode {
             node: EmbeddedNode::Simulated(Box::new(simulated)),
             client: cache_client.clone(),

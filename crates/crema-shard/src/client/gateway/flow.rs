@@ -9,7 +9,7 @@ use crate::links::link::Room;
 use crate::memory::Reservation;
 use crate::memory::has_spare_room;
 use crate::message::{Answer, RequestBody};
-use crate::router::Target;
+use crate::tracker::Target;
 use bytes::Bytes;
 use crema_core::limits::{IDLE_SESSION_BYTES, MAX_POSTPONED, PLAIN_REPLY_BYTES, SESSION_WINDOW};
 use crema_core::mutant::{Mutant, planted};

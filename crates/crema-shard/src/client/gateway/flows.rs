@@ -7,7 +7,7 @@ use crate::effect::{Destination, Refusal, Requester};
 use crate::input::Token;
 use crate::links::link::Room;
 use crate::message::{Answer, CANCELLED_AT_ONCE, Request, RequestBody};
-use crate::router::Target;
+use crate::tracker::Target;
 use bytes::Bytes;
 use crema_core::{MonoTime, NodeId, Seq, SessionId, SessionTag, ShardId, WallTime};
 use std::collections::{BTreeMap, BTreeSet};

@@ -13,7 +13,7 @@ use crate::effect::{ClientResult, Destination, ShardRequest};
 use crate::memory::plan::with_spare_room;
 use crate::memory::{Account, Reservation};
 use crate::message::{Answer, Request, RequestBody};
-use crate::router::Target;
+use crate::tracker::Target;
 use crema_core::limits::{MAX_POSTPONED, MAX_REPLY_BYTES};
 use crema_core::{MonoTime, NodeId, OpError, Outcome};
 use std::sync::Arc;

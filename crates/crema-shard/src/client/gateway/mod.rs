@@ -39,7 +39,7 @@ use crate::input::{ConnId, Token};
 use crate::links::link::Room;
 use crate::memory::Account;
 use crate::message::{Answer, Request};
-use crate::router::Target;
+use crate::tracker::Target;
 use bytes::Bytes;
 use crema_core::{Incarnation, MonoTime, NodeId, Seq, SessionId, SessionTag, ShardId, Term, WallTime};
 use flow::Event;
