@@ -51,15 +51,17 @@ fn wait_for_scratch(held: u64, more: u64) {
 /// `None` if the worker must go on without the room.
 fn wait<T>(ledger: &Ledger, take_room: impl Fn() -> Option<T>) -> Option<T> {
     let read = READ.get()?;
-    while ledger.may_wait(read, crate::clock::mono()) {
+    loop {
         if let Some(taken) = take_room() {
             ledger.end_wait(read);
             return Some(taken);
         }
+        if !ledger.may_wait(read, crate::clock::mono()) {
+            return None;
+        }
         // No event says that the system has taken pages back.
         std::thread::sleep(CHECK);
     }
-    None
 }
 
 /// Whether a job with so much scratch memory should stop. `None` for a small job.

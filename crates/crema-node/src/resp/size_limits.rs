@@ -93,6 +93,11 @@ impl SizeLimits {
                     size(most)
                 );
             }
+            Exceeded::Wait(most) if most < crema_shard::memory::plan::SMALL_CLIENT_BYTES => {
+                return format!(
+                    "{OOM} Other clients use all memory for requests: try again later, or raise max_memory"
+                );
+            }
             Exceeded::Wait(most) => {
                 return format!(
                     "{OOM} No room came for this large request, and {} would fit now: send less at once, or raise max_memory",

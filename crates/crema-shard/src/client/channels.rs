@@ -6,9 +6,9 @@ use crate::input::ConnId;
 use crate::links::Heard;
 use crate::links::link::Room;
 use crate::message::{Answer, Control, Kind, NO_SHARD, NodeRequest, Offer, Ticket};
-use crate::pubsub::backlog::{Backlog, Lag};
 use crate::pubsub::inbox::Inbox;
-use crate::pubsub::partition::{Partition, can_serve};
+use crate::pubsub::new_subscribers::{Lag, NewSubscribers};
+use crate::pubsub::partition::{Partition, Reach, can_serve};
 use crate::pubsub::sender::{Publisher, REPORT_TIME, Receiver, SILENT_AFTER, Sender};
 use crate::pubsub::silence::Silence;
 use crate::pubsub::succession::Succession;
@@ -27,7 +27,7 @@ pub(super) struct Channels {
     silence: Silence,
     succession: Succession,
     partition: Partition,
-    backlog: Backlog,
+    new_subscribers: NewSubscribers,
     /// They wait until the sender has room, and this process [is known](is_known_to_all). Those of clients also wait while
     /// it [is cut off](is_cut_off).
     waiting: VecDeque<(Publisher, Bytes)>,
@@ -42,18 +42,18 @@ impl Channels {
     fn lag(&self, now: MonoTime) -> Lag {
         match () {
             () if planted(Mutant::OldMessagesForNewSubscriber) => Lag::None,
-            () if self.backlog.catches_up() && self.inbox.is_overdue(now) => Lag::CatchesUp,
+            () if self.new_subscribers.catches_up() && self.inbox.is_overdue(now) => Lag::CatchesUp,
             () => self.silence.lag(|_| true, now),
         }
     }
 
     /// Returns whether the client may subscribe now.
-    pub(super) fn admit_subscriber(&mut self, conn: ConnId, now: Now) -> bool {
-        self.backlog.admit(conn, self.lag(now.mono), now)
+    pub(super) fn admit_subscriber<'a>(&mut self, conn: ConnId, new: impl Iterator<Item = &'a [u8]>, now: Now) -> bool {
+        self.new_subscribers.admit(conn, new, self.lag(now.mono), now)
     }
 
     pub(super) fn holds_subscribers(&mut self, now: MonoTime) -> bool {
-        self.backlog.follow(self.lag(now), now)
+        self.new_subscribers.follow(self.lag(now), now)
     }
 
     fn offer(&mut self, cx: &Context, pubsub: &mut PubSub, publisher: Publisher, request: &[u8], now: Now) {
@@ -120,8 +120,8 @@ impl Channels {
                 true => pubsub.report_loss(Some((kind, channel)), &mut cx.out.deliveries),
                 false => subscribers = pubsub.deliver(kind, channel, payload, &mut cx.out.deliveries),
             }
-            if self.backlog.catches_up() || self.silence.lag(|node| node == due.sender, now.mono) != Lag::None {
-                self.backlog.disconnect_newer(sent, &mut cx.out.deliveries[first..]);
+            if self.new_subscribers.catches_up() || self.silence.lag(|node| node == due.sender, now.mono) != Lag::None {
+                self.new_subscribers.disconnect_newer(sent, &mut cx.out.deliveries[first..]);
             }
             self.inbox
                 .delivered(&due, subscribers)
@@ -213,9 +213,9 @@ impl Channels {
             others.iter().for_each(|other| cx.links.watch(other.node, now.mono));
         }
         let mut has_gap = self.silence.tick(&others, now.mono);
-        self.backlog.follow(self.lag(now.mono), now.mono);
+        self.new_subscribers.follow(self.lag(now.mono), now.mono);
         if let Some(state) = &cx.state {
-            has_gap |= self.partition.tick(state, |node| cx.links.is_live(node), now.mono)
+            has_gap |= self.partition.tick(state, has_subscribers, |node| reach(cx, node), now.mono)
                 && !planted(Mutant::PartitionHidesMessages);
             self.succession.retain(|node| state.nodes.contains_key(&node));
             for (&node, record) in state.nodes.iter().filter(|(node, _)| **node != cx.config.node) {
@@ -238,7 +238,7 @@ impl Channels {
     /// The messages of the connection still reach their subscribers.
     pub(super) fn connection_closed(&mut self, conn: ConnId) {
         self.sender.connection_closed(conn);
-        self.backlog.connection_closed(conn);
+        self.new_subscribers.connection_closed(conn);
         for (publisher, _) in &mut self.waiting {
             if let Publisher::Client(of, _, deadline) = *publisher
                 && of == conn
@@ -265,11 +265,20 @@ fn is_known_to_all(cx: &Context) -> bool {
         || state.nodes.iter().all(|(node, record)| record.declined || was_heard(*node))
 }
 
-/// Whether it misses a node that does not expect messages from this side of the partition.
+fn reach(cx: &Context, node: NodeId) -> Reach {
+    match () {
+        () if !cx.links.is_live(node) => Reach::Missed,
+        () if cx.links.is_direct(node) => Reach::Direct,
+        () => Reach::Relayed,
+    }
+}
+
+/// Whether this node reaches no majority of any shard, and misses a node that has not stopped as planned.
 fn is_cut_off(cx: &Context) -> bool {
     let is_live = |node| cx.links.is_live(node);
     let Some(state) = cx.state.as_ref().filter(|_| !planted(Mutant::PartitionHidesMessages)) else { return false };
-    !can_serve(state, is_live) && state.nodes.iter().any(|(node, record)| !record.draining && !is_live(*node))
+    !can_serve(state, |node| reach(cx, node))
+        && state.nodes.iter().any(|(node, record)| !record.draining && !is_live(*node))
 }
 
 fn reports_lags(cx: &Context) -> bool {

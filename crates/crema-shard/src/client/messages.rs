@@ -66,7 +66,7 @@ impl Messages {
 
     pub(super) fn take_delayed(&mut self, cx: &mut Context, gateway: &Gateway, now: Now) {
         self.channels.deliver(cx, &self.pubsub, now);
-        while !self.pubsub.waiting_subscriptions.is_empty()
+        while self.pubsub.holds_subscriptions()
             && !self.channels.holds_subscribers(now.mono)
             && let Some(request) = self.pubsub.next_subscription()
         {
@@ -110,8 +110,11 @@ impl Messages {
                 let publisher = Publisher::Client(request.conn, request.token, request.deadline);
                 return self.channels.publish(publisher, request.ops);
             }
-            Ok(NodeRequest::Subscribe { .. }) if !self.channels.admit_subscriber(request.conn, now) => {
-                return self.pubsub.waiting_subscriptions.push_back(request);
+            Ok(NodeRequest::Subscribe { kind, names }) => {
+                let new = names.iter().filter(|name| !self.pubsub.is_subscribed(request.conn, kind, name));
+                if !self.channels.admit_subscriber(request.conn, new, now) {
+                    return self.pubsub.hold_subscription(request);
+                }
             }
             Ok(NodeRequest::AwaitCopies(copies)) => return self.copies.begin(cx, &request, copies, now),
             Ok(NodeRequest::Attend) => return self.agent = Some(request.conn),

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 /// How long a worker waits for room.
 pub const WORKER_PATIENCE: Duration = Duration::from_secs(1);
-/// After a wait in vain, it does not wait again for so long.
+/// It waits in vain at most once in this time.
 const RETRY_AFTER: Duration = Duration::from_secs(10);
 
 /// Work that can wait for room.

@@ -6,7 +6,7 @@
 //! |---|---|
 //! | `sender`, `inbox` | Bring messages to the nodes in one order. |
 //! | `silence`, `succession`, `partition` | Find the gaps that no sender can report. |
-//! | `backlog` | Keeps old messages from new subscribers. |
+//! | `new_subscribers` | Keeps old messages from new subscribers. |
 //! | `questions` | Asks several nodes, and combines their answers. Before cluster version 16, a message is such a question. |
 //! | `interests` | Leaves out nodes without subscribers. |
 //! | `key_events` | Reports the changes of keys from the `feed` to `notifications` and `caches`. |
@@ -27,13 +27,13 @@ use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-pub(crate) mod backlog;
 mod caches;
 mod cluster_clients;
 mod feed;
 pub(crate) mod inbox;
 mod interests;
 mod key_events;
+pub(crate) mod new_subscribers;
 mod notifications;
 mod own_writes;
 pub(crate) mod partition;
@@ -70,8 +70,8 @@ pub struct PubSub {
     subscriptions: Subscriptions,
     pub(crate) questions: Questions,
     interests: interests::Interests,
-    /// They wait until no other node uses the list of channels, or until this one has read its [`backlog`].
-    pub(crate) waiting_subscriptions: VecDeque<ClientRequest>,
+    /// They wait until no other node uses the list of channels, and this one has caught up.
+    waiting_subscriptions: VecDeque<ClientRequest>,
     events: KeyEvents,
     cluster_clients: ClusterClients,
     settings_revision: u64,
@@ -436,6 +436,18 @@ impl PubSub {
     /// Returns the messages about lists that must be sent.
     pub fn take_steps(&mut self) -> Vec<(NodeId, InterestStep)> {
         std::mem::take(&mut self.interests.steps)
+    }
+
+    pub(crate) fn is_subscribed(&self, conn: ConnId, kind: Kind, name: &[u8]) -> bool {
+        self.subscriptions.has(conn, kind, name)
+    }
+
+    pub(crate) fn hold_subscription(&mut self, request: ClientRequest) {
+        self.waiting_subscriptions.push_back(request);
+    }
+
+    pub(crate) fn holds_subscriptions(&self) -> bool {
+        !self.waiting_subscriptions.is_empty()
     }
 
     /// Returns a subscription that need not wait any more.

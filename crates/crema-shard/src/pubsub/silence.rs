@@ -8,8 +8,8 @@
 //!                                                         --another one does, or none-----> a gap
 //! ```
 
-use super::backlog::Lag;
 use super::inbox::PAUSE;
+use super::new_subscribers::Lag;
 use super::sender::{Receiver, SILENT_AFTER};
 use crema_core::{MonoTime, NodeId, Process};
 use std::collections::BTreeMap;

@@ -42,7 +42,7 @@ impl Subscriptions {
         name: &[u8],
         account: Option<&Arc<Account>>,
     ) -> Result<bool, OpError> {
-        if self.conns.get(&conn).is_some_and(|names| names[kind as usize].contains_key(name)) {
+        if self.has(conn, kind, name) {
             return Ok(false);
         }
         let subscribers = &mut self.subscribers[kind as usize];
@@ -61,6 +61,10 @@ impl Subscriptions {
         subscribers.entry(name.clone()).or_default().insert(conn);
         self.conns.entry(conn).or_default()[kind as usize].insert(name, reservation);
         Ok(true)
+    }
+
+    pub(super) fn has(&self, conn: ConnId, kind: Kind, name: &[u8]) -> bool {
+        self.conns.get(&conn).is_some_and(|names| names[kind as usize].contains_key(name))
     }
 
     pub(super) fn remove(&mut self, conn: ConnId, kind: Kind, name: &[u8]) {

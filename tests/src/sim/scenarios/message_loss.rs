@@ -263,6 +263,22 @@ fn a_partition_that_never_heals_hides_no_acknowledged_message() {
 }
 
 #[test]
+fn nodes_without_a_common_neighbour_hide_no_acknowledged_message() {
+    let mut s = Scenario::with_options(Options { nodes: 5, ..Options::default() }, |_| {});
+    let (voters, others): (Vec<_>, Vec<_>) = s.world.ids().into_iter().partition(|node| s.replica(*node).is_some());
+    let [sender, receiver] = [others[0], others[1]];
+    [(sender, receiver), (sender, voters[2]), (receiver, voters[0]), (receiver, voters[1])]
+        .into_iter()
+        .for_each(|(a, b)| s.world.cut(a, b));
+    s.run(16_000);
+    let (news, conn) = (subscribe(&mut s, receiver, "news"), s.world.connect());
+    let asked = publish(&mut s, sender, conn, "one");
+    assert!(replied(&s.answer(asked, 6_000)));
+    s.run(10_500);
+    assert_eq!(received(&mut s, news), [MISSED]);
+}
+
+#[test]
 fn a_new_subscriber_gets_no_message_that_was_acknowledged_before() {
     let [sender, receiver] = [NodeId(1), NodeId(2)];
     finds(Mutant::OldMessagesForNewSubscriber, |seed| {

@@ -355,7 +355,9 @@ pub(super) fn refusal_text(refusal: Refusal) -> String {
         Refusal::Lost(shard) => format!(
             "CLUSTERDOWN shard {shard} has lost the majority of its replicas for good, see `crema recover`; {NO_EFFECT}"
         ),
-        Refusal::Busy(NO_SHARD) => "TRYAGAIN the nodes did not take the message in time; it was not sent".to_owned(),
+        Refusal::Busy(NO_SHARD) => {
+            "TRYAGAIN the nodes did not take the message in time, see `crema status`; it was not sent".to_owned()
+        }
         Refusal::Busy(shard) => format!("TRYAGAIN shard {shard} did not take the command in time; it was not executed"),
         Refusal::LongScript(shard) => {
             format!(
