@@ -50,12 +50,6 @@ impl InDoubt {
         self.iter().map(|doubt| doubt.job)
     }
 
-    /// One that may have changed keys.
-    #[inline]
-    pub fn writer(&self) -> Option<TxnId> {
-        self.iter().find(|doubt| !doubt.written.is_empty()).map(|doubt| doubt.job)
-    }
-
     /// The one that forbids this use of a key.
     #[inline]
     pub(crate) fn owner(&self, hash: u64, is_write: bool) -> Option<TxnId> {

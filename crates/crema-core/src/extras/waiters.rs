@@ -403,13 +403,6 @@ impl Waiters {
 
     // ---- ready keys ----------------------------------------------------------------------------------------------
 
-    /// Each waiter gets another try.
-    pub(crate) fn wake_all(&mut self) {
-        for (queues, db) in self.queues.clone().iter().zip(0..) {
-            queues.keys().for_each(|key| self.mark_ready(db, key.clone()));
-        }
-    }
-
     #[inline]
     pub(crate) fn wait_for(&self, db: u8, key: &[u8]) -> bool {
         self.waiting > 0 && self.queues[usize::from(db)].contains_key(key)

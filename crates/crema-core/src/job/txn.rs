@@ -209,8 +209,9 @@ fn attempt(start: TxnStart, requests: &[JobRequest], mut runner: Runner<'_>, fir
                 break;
             }
         };
-        // The other commands of a run must not go on behind a dropped one.
-        let must_wait = if reply.is_drop() { run.is_some() } else { is_halted };
+        // Older gateways would let the other commands of a run go on behind a dropped one.
+        let must_wait =
+            if reply.is_drop() { run.is_some() && !write_set.version.at_least(KEY_LOCK_VERSION) } else { is_halted };
         if must_wait {
             runner.drop_effects();
             replies.push((request.tag, Vec::new()));

@@ -36,7 +36,11 @@ impl<'a> Effects<'a> {
 
     /// The state must be that with which the write set began.
     pub(crate) fn apply(self, state: &mut State<'_>) {
-        let (mut ops, mut group) = (self.iter().peekable(), Vec::new());
+        Effects::apply_all(self.iter(), state);
+    }
+
+    pub(crate) fn apply_all(ops: impl Iterator<Item = Op<'a>>, state: &mut State<'_>) {
+        let (mut ops, mut group) = (ops.peekable(), Vec::new());
         while ops.peek().is_some() {
             group.extend(ops.by_ref().take(TOUCHED_AT_ONCE));
             state.store.reader().touch(group.iter().filter_map(Op::key));

@@ -7,6 +7,7 @@ use crate::limits::PLAIN_OPS;
 use crate::mutant::{Mutant, planted};
 use crate::reply::Reply;
 use crate::slot::Slot;
+use crate::store::Access;
 use crate::wire;
 use serde::{Deserialize, Serialize};
 
@@ -80,10 +81,12 @@ impl View<'_> {
         let needs_all_keys = matches!(op.scope(), Scope::Database(_) | Scope::Cursor(..))
             || matches!(op, Op::Flush(_) | Op::Cut(_) | Op::PauseExpiry(_))
             || op.has_undeclared_keys();
+        // A read that sees a key expire is like a write.
+        let expires =
+            |key| self.store.look(key, Access::Peek, |entry| entry.is_some_and(|entry| entry.first_expiry().is_some()));
         let owner = match needs_all_keys {
-            true if is_write => all.jobs().next(),
-            true => all.writer(),
-            false => op.keys().find_map(|key| all.owner(self.store.hash(key), is_write)),
+            true => all.jobs().next(),
+            false => op.keys().find_map(|key| all.owner(self.store.hash(key), is_write || expires(key))),
         };
         owner.map_or(Ok(()), |job| Err(job.error()))
     }

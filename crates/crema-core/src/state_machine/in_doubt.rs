@@ -10,13 +10,17 @@ use crate::operation::blocking::serving;
 use crate::operation::expiry::EntryTime;
 use crate::operation::key_locks::KeyLocks;
 use crate::operation::{Effects, Op};
+use crate::version::KEY_LOCK_VERSION;
 use std::collections::BTreeSet;
 
 /// The locks and the effects of the prepared transaction, if it is this one and can be narrowed.
 pub(super) fn key_locks(machine: &StateMachine, job: TxnId) -> Option<(KeyLocks<'_>, &[u8])> {
     let prepared = machine.extras.commits.prepared.as_ref().filter(|prepared| prepared.job == job)?;
     let (locks, effects) = KeyLocks::of_effects(&prepared.effects);
-    Some((locks.filter(|_| machine.extras.in_doubt.has_room())?, effects))
+    Some((
+        locks.filter(|_| machine.extras.in_doubt.has_room() && machine.version().at_least(KEY_LOCK_VERSION))?,
+        effects,
+    ))
 }
 
 /// Log time has stood still since `Prepare`.
@@ -56,10 +60,14 @@ pub(super) fn finish(machine: &mut StateMachine, current: &mut Current, job: Txn
             let time = if planted(Mutant::DoubtEndsAtNewTime) { m.time() } else { then };
             let (last_token, script_clock) = (m.extras.last_token, m.extras.script_clock);
             m.extras.last_token = doubt.last_token;
-            Effects(&doubt.effects).apply(&mut m.state(current.index, time, Events::default()));
+            // A later transaction may lock these keys, too, because they have refused one of its requests.
+            let others = std::mem::take(&mut m.extras.in_doubt);
+            // A recovery may have given slots to another shard.
+            let own = Vec::from_iter(Effects(&doubt.effects).iter().filter(|op| op.belongs_to(m.table())));
+            Effects::apply_all(own.into_iter(), &mut m.state(current.index, time, Events::default()));
+            m.extras.in_doubt = others;
             (m.extras.last_token, m.extras.script_clock) = (last_token.max(m.extras.last_token), script_clock);
         }
-        m.extras.waiters.wake_all();
         serving::serve(&mut m.state(current.index, m.time(), Events::default()), &mut current.serving, true);
     });
 }

@@ -206,7 +206,7 @@ impl Leases<'_> {
         let until = self.own.follower_lease.publish_tail(self.raft, self.state, now.mono).or(own);
         let Some(machine) = self.state.machine.data() else { return };
         machine.published().set_has_lease(own.is_some() || self.own.follower_lease.is_held());
-        let may_be_outdated = machine.has_prepared_effects() || machine.in_doubt().writer().is_some();
+        let may_be_outdated = machine.has_prepared_effects() || !machine.in_doubt().is_empty();
         match until.filter(|_| caches_are_current && !may_be_outdated && !machine.hides_keys()) {
             Some(until) => {
                 let running = self.state.clock.running();

@@ -205,7 +205,7 @@ impl Reading {
         }
         if read.ops.is_empty() {
             // With keys in doubt, no index makes a replica current.
-            let refusal = machine.in_doubt().writer().map(|job| Reply::Error(job.error()));
+            let refusal = machine.in_doubt().jobs().next().map(|job| Reply::Error(job.error()));
             let index = Outcome::Reply(refusal.unwrap_or(Reply::Int(group.applied().0 as i64)));
             return out.host.answers.push((shard, read.ticket, Answer::Outcome(index)));
         }

@@ -59,6 +59,10 @@ impl WaiterLeases {
         }
         let due = self.expired.filter(|found| stamp.0.saturating_sub(found.0) >= LEASE_GRACE_MS);
         let due = due.map(EndedLeases::ExpiredBefore).filter(|due| may_end(queue, *due, waiters));
+        if due.is_some() && group.data().is_some_and(|data| !data.in_doubt().is_empty()) {
+            // A locked key can keep a lease for long. Those that expire later must still end.
+            self.expired = Some(stamp);
+        }
         if due.is_some() || waiters.can_serve() {
             queue.command(group, encode_serve_waiters(stamp, due));
         }

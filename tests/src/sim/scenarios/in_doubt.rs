@@ -108,6 +108,22 @@ fn a_returning_coordinator_keeps_the_outcome_until_the_participant_has_it() {
 }
 
 #[test]
+fn a_second_transaction_in_doubt_does_not_stop_the_effects_of_the_first() {
+    let (mut s, node) = in_doubt("set a 0", "mset b 1 a 1");
+    let second = s.world.leader(ShardId(1)).unwrap();
+    s.begin(second, "mset c 2 a 2");
+    s.wait(1_000, "the Prepare", |world| has_state(world, node, PARTICIPANT, |data| data.prepared().is_some()));
+    s.world.isolate(second);
+    s.wait(5_000, "the Narrow", |world| {
+        has_state(world, node, PARTICIPANT, |data| data.in_doubt().jobs().count() == 2)
+    });
+    s.world.heal_cuts();
+    s.world.isolate(second);
+    s.run(4_000);
+    assert_eq!(s.reply_to(node, "get a"), "$1 1");
+}
+
+#[test]
 fn a_split_waits_for_the_outcome() {
     let (mut s, node) = in_doubt("set a 0", "mset b 1 a 1");
     s.world.reshape(node, Change::Split(PARTICIPANT, Slot(14_000)));

@@ -403,12 +403,13 @@ impl Waits {
             ClientResult::Unknown | ClientResult::Mixed(_) => false,
         };
         let caller_waits = !matches!(phase, Phase::Confirming | Phase::GivingBack);
+        let is_locked = matches!(result, ClientResult::NotApplied(Refusal::NoMajority(other)) if other != shard);
         // A new session would not know that earlier writes of its connection were dropped.
         let is_over = is_dependent && request == caller
             || deadline.map_or(self.is_cut_off(shard, now), |deadline| deadline <= now);
         if is_final {
             self.finish(number, caller_waits.then_some(result), out);
-        } else if caller_waits && is_over {
+        } else if caller_waits && (is_over || is_locked) {
             self.give_up(number, now, out);
         } else if result == ClientResult::NotApplied(Refusal::WrongShard) && !self.waits[&number].has_moved {
             self.parked.insert(number);

@@ -193,8 +193,10 @@ fn try_with_key(
         let keys = [(*position, position + 1), (0, 0)];
         Command { args: List::Args(args.args(), 0), keys, slot: key.slot, ..command }
     });
-    if state.view().check_locks(&command.into()).is_err() {
-        return Ok(None);
+    // It must not keep the later waiters of its key from their elements.
+    if let Err(error) = state.view().check_locks(&command.into()) {
+        let stage = Stage::Held { has_waited: true, source_expiry: None };
+        return Ok(Some(Waiter { db: command.db, command: command.encode(), reply: Err(error), stage }));
     }
     try_command(command, true, state, work, is_short)
 }
