@@ -5,7 +5,7 @@ use crate::operator::{RecoverRequest, VoterRequest};
 use bytes::Bytes;
 use crema_core::command::search::Search;
 use crema_core::job::{JobResult, Question};
-use crema_core::{MonoTime, NodeId, Process, ReplicaId, ShardId, ShardLeaderInfo, Slot, SlotRange, Term};
+use crema_core::{MonoTime, NodeId, Process, ReplicaId, ShardId, ShardLeaderInfo, Slot, SlotRange};
 use serde::{Deserialize, Serialize};
 
 /// One input of [`crate::Host::handle`]. Plain data, so that inputs can be recorded and replayed.

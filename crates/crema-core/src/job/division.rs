@@ -188,7 +188,14 @@ impl<'r> Division<'r> {
                 part.executed.push(position);
             }
         }
-        parts.iter_mut().for_each(|part| part.executed.reverse());
+        for (number, (part, member)) in parts.iter_mut().zip(&members.all).enumerate() {
+            part.executed.reverse();
+            // Only the write set knows how much memory they free.
+            if part.blind_bytes > member.locked.limits.most().saturating_sub(member.used()) {
+                let executed = (0..self.commands.len()).filter(|at| self.commands[*at].member == number).collect();
+                *part = Part { executed, blind_bytes: 0 };
+            }
+        }
         parts
     }
 
@@ -197,7 +204,11 @@ impl<'r> Division<'r> {
             Reader::Table(write_set.overlay.base()).touch(group.iter().filter_map(|at| self.commands[*at].op.key()));
             for position in group {
                 let command = &mut self.commands[*position];
-                let mut budget = Budget::short(write_set.extras.version, PLAIN_REPLY_BYTES);
+                // A stream delivers as many entries as its budget has room for, so it needs that of its effect.
+                let mut budget = match command.op {
+                    Op::WriteCollections(write) if write.0.is_for_stream() => write_set.budget(),
+                    _ => Budget::short(write_set.extras.version, PLAIN_REPLY_BYTES),
+                };
                 let (reply, work) = write_set.execute(command.op, &mut budget);
                 (command.reply, command.work) = (reply.ok()?, work);
                 spent.add(budget.all_work().max(work), &command.reply)?;

@@ -318,7 +318,7 @@ impl<'j> Runner<'j> {
             match self.run(&command) {
                 // The block of replies would be a further copy.
                 Ok(reply) if replies.count == 0 && reply.size() >= TARGET_ENTRY_BYTES => return Ok((reply, true)),
-                Ok(reply) => replies.push(&reply),
+                Ok(reply) if reply.size() < TARGET_ENTRY_BYTES => replies.push(&reply),
                 Err(Unfinished::Failed(error))
                     if spans && !matches!(error, Reply::Error(OpError::WrongSlot { .. })) =>
                 {
@@ -331,7 +331,7 @@ impl<'j> Runner<'j> {
                 }
                 Err(unfinished) if replies.count == 0 => return Err(unfinished),
                 // The gateway sends it again, as the first command of a run.
-                Err(_) => {
+                Ok(_) | Err(_) => {
                     self.drop_effects();
                     return Ok((replies.finish(), false));
                 }

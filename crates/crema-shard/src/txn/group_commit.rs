@@ -31,7 +31,8 @@ impl GroupCommit {
             return;
         }
         if self.misses < MOST_MISSES || self.misses.is_multiple_of(RETRY) {
-            let until = now.after(now.since(self.began).min(LONGEST_WAIT));
+            // The participants need about as long again for `Finish`, and take no lock before.
+            let until = now.after((2 * now.since(self.began)).min(LONGEST_WAIT));
             self.wanted = Some(((queued + answered - answered / 8).min(MAX_TXN_REQUESTS), until));
         }
         self.misses = self.misses.wrapping_add(1);
@@ -63,8 +64,8 @@ mod tests {
     }
 
     #[test]
-    fn it_waits_for_the_answered_clients_and_at_most_as_long_as_a_commit_takes() {
-        for (queued, ms, begins) in [(23, 15, false), (24, 9, true), (10, 16, true)] {
+    fn it_waits_for_the_answered_clients_and_at_most_twice_as_long_as_a_commit_takes() {
+        for (queued, ms, begins) in [(23, 23, false), (24, 9, true), (10, 24, true)] {
             let mut group = GroupCommit::default();
             group.committed(16, 10, at(8));
             assert_eq!(group.begin(Some(queued), at(ms)), begins, "{queued} at {ms}");

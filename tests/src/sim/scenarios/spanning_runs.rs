@@ -81,8 +81,8 @@ fn a_full_shard_refuses_single_commands() {
 }
 
 #[test]
-fn each_command_runs_once_through_a_failover_or_a_split_at_any_step() {
-    for (ms, fault) in (0..12).flat_map(|ms| [0, 1, 2].map(|fault| (ms, fault))) {
+fn each_command_runs_once_through_a_failover_a_split_or_a_merge_at_any_step() {
+    for (ms, fault) in (0..12).flat_map(|ms| [0, 1, 2, 3].map(|fault| (ms, fault))) {
         let mut s = four_shards(5, 3);
         let leaders = [0, 3].map(|shard| s.world.leader(ShardId(shard)).unwrap());
         let node = s.world.ids().into_iter().find(|node| !leaders.contains(node)).unwrap();
@@ -90,6 +90,7 @@ fn each_command_runs_once_through_a_failover_or_a_split_at_any_step() {
         s.run(ms);
         match leaders.get(fault) {
             Some(leader) => _ = s.world.kill(*leader),
+            None if fault == 3 => s.world.reshape(node, Change::Merge(ShardId(0), ShardId(1))),
             None => s.world.reshape(node, Change::Split(ShardId(3), Slot(14_000))),
         }
         let mut replies = sent.map(|sent| s.text_of(sent));

@@ -93,6 +93,10 @@ impl<'a> Command<'a> {
         Command { resp3, seed: if self.cmd.row().is_some_and(|row| row.cmd.is_random) { seed } else { 0 }, ..self }
     }
 
+    pub(crate) fn is_for_stream(&self) -> bool {
+        self.cmd.row().is_some_and(|row| row.name.starts_with('x'))
+    }
+
     pub(crate) fn is_write(&self) -> bool {
         self.cmd.row().is_none_or(|row| row.has(WRITE))
     }

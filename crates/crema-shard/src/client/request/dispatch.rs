@@ -220,7 +220,9 @@ impl Dispatcher {
             let part = self.open.remove(&(done.conn, done.token))?;
             if done.result.breaks_chain() {
                 part.in_chain().into_iter().for_each(|write| self.chains.note_drop(write));
-                if done.result == ClientResult::Unknown && CrossShard::uses_cross_shard_session(&part.request.ops) {
+                if *last_of(&done.result) == ClientResult::Unknown
+                    && CrossShard::uses_cross_shard_session(&part.request.ops)
+                {
                     self.unknown.push(done.conn);
                 }
             }
@@ -540,6 +542,12 @@ impl Dispatcher {
     ) {
         match (&part.role, &done.result) {
             (_, ClientResult::NotApplied(Refusal::WrongShard)) => return self.hold(part, Vec::new()),
+            (_, ClientResult::Mixed(results)) if has_moved(&done.result) && done.result.breaks_chain() => {
+                let refused = ClientResult::NotApplied(Refusal::AfterFailure);
+                done.result = ClientResult::Mixed(
+                    results.iter().map(|one| if has_moved(one) { &refused } else { one }).cloned().collect(),
+                );
+            }
             (_, ClientResult::Mixed(results)) if has_moved(&done.result) => {
                 let reply = |result: &ClientResult| {
                     if let ClientResult::Reply(reply) = result { Some(reply.clone()) } else { None }
@@ -636,8 +644,13 @@ impl Dispatcher {
 /// Whether a part must be routed again, or the rest of a run.
 #[inline]
 fn has_moved(result: &ClientResult) -> bool {
-    let last = if let ClientResult::Mixed(results) = result { results.last() } else { Some(result) };
-    matches!(last, Some(ClientResult::NotApplied(Refusal::WrongShard)))
+    matches!(last_of(result), ClientResult::NotApplied(Refusal::WrongShard))
+}
+
+/// That of the last command of a run.
+#[inline]
+fn last_of(result: &ClientResult) -> &ClientResult {
+    if let ClientResult::Mixed(results) = result { results.last().unwrap_or(result) } else { result }
 }
 
 fn move_all(from: &mut Vec<Completion>, to: &mut Vec<Completion>) {

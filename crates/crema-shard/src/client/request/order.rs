@@ -11,7 +11,7 @@ use crate::effect::{ClientResult, Destination, Refusal};
 use crate::input::{ConnId, Follows, Token};
 use crema_core::mutant::{Mutant, planted};
 use crema_core::operation::cross_shard::Link;
-use crema_core::{Epoch, MonoTime, ShardId};
+use crema_core::{Epoch, MonoTime, OpError, Reply, ShardId};
 
 /// Which requests wait for the earlier ones at other shards.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -156,6 +156,11 @@ pub struct Arrival {
     pub may_delay: bool,
 }
 
+/// Each such command ends a transaction, and stops its run.
+fn has_met_full_shard(result: &ClientResult) -> bool {
+    matches!(result, ClientResult::Reply(Reply::Array(all)) if all.contains(&Reply::Error(OpError::OutOfMemory)))
+}
+
 impl Order {
     /// Without open requests.
     pub(super) fn new(conn: ConnId) -> Order {
@@ -264,9 +269,8 @@ impl Order {
         }
         self.groups[Traits::of(load, epoch).group()].0 -= 1;
         (self.open, self.writes) = (self.open - 1, self.writes - usize::from(load.write));
-        if load.widened_from.is_some()
-            && (reply.is_failure(result) || result_size(result) >= LARGE_VALUE * load.values())
-        {
+        let is_costly = || result_size(result) >= LARGE_VALUE * load.values() || has_met_full_shard(result);
+        if load.widened_from.is_some() && (reply.is_failure(result) || is_costly()) {
             // Its own shard may be available. And the replies of cross-shard requests pass through a log.
             self.widening = Widening::default();
         }
