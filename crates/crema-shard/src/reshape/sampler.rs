@@ -23,10 +23,10 @@ pub(crate) struct Sampler {
 impl Sampler {
     #[inline]
     pub(crate) fn count(&mut self, request: &ClientRequest) {
-        let commands = if request.write { Run::numbers_of(&request.ops) } else { 1 };
+        let commands = Run::numbers_of(&request.ops);
         self.requests = self.requests.wrapping_add(commands);
         self.validated_reads =
-            self.validated_reads.wrapping_add(matches!(request.target, Target::ValidatedRead).into());
+            self.validated_reads.wrapping_add(commands * u32::from(matches!(request.target, Target::ValidatedRead)));
         while self.until_next < commands {
             self.sample(request);
             self.until_next += ONE_IN;

@@ -48,6 +48,20 @@ fn each_command_sees_the_earlier_ones_and_has_its_own_reply() {
 }
 
 #[test]
+fn a_run_of_reads_needs_no_log_unless_a_shard_is_down() {
+    let mut s = four_shards(4, 1);
+    let (node, run) = (s.leader(), "get b; strlen c; get a; exists d");
+    assert_eq!(s.reply_to(node, "mset a 1 b 2 c 33"), "+OK");
+    s.run(500);
+    let before = s.replica(node).unwrap().applied();
+    assert_eq!(s.replies_to_spanning_run(node, run), "$1 2 :2 $1 1 :0");
+    assert_eq!(s.replica(node).unwrap().applied(), before);
+    s.world.isolate(s.world.leader(ShardId(3)).unwrap());
+    let replies = s.replies_to_spanning_run(node, run);
+    assert!(replies.starts_with("$1 2 :2 -CLUSTERDOWN shard 3") && replies.ends_with(" :0"), "{replies}");
+}
+
+#[test]
 fn no_write_follows_a_command_whose_shard_is_down() {
     finds(Mutant::RunPassesDrop, |_| {
         let mut s = four_shards(4, 1);

@@ -56,6 +56,9 @@ impl Connection {
         let (name, size) = (command.reply.name, result_size(&result));
         let largest = match &result {
             ClientResult::Reply(Reply::Run(replies)) if load.answers_values => Reply::Ok.size() + replies.largest(),
+            ClientResult::Reply(Reply::Array(replies)) if load.commands() > 1 => {
+                replies.iter().map(Reply::size).max().unwrap_or(size)
+            }
             _ if load.answers_values => size,
             _ => size.div_ceil(load.commands()).max(Reply::Ok.size()),
         };

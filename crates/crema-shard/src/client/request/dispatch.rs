@@ -469,8 +469,18 @@ impl Dispatcher {
     #[inline(always)]
     fn send(&mut self, part: Part, to: Destination) {
         let (token, rank) = (self.token_for(&part), part.in_chain().and_then(|write| NonZeroU64::new(write.rank)));
-        self.unsent
-            .push_back(Routed::ToShard(ShardRequest { rank, ..ShardRequest::of_client(&part.request, to, token) }));
+        let room = match &part.role {
+            // The room of a run is for each command, which has a version and a value here.
+            Role::Share(positions) if self.wholes.get(&part.id()).is_some_and(Whole::is_validated_run) => {
+                part.request.room * positions.len().div_ceil(2) as u32
+            }
+            _ => part.request.room,
+        };
+        self.unsent.push_back(Routed::ToShard(ShardRequest {
+            rank,
+            room,
+            ..ShardRequest::of_client(&part.request, to, token)
+        }));
         self.open.insert((part.request.conn, token), Part { shard: to.shard(), ..part });
     }
 
@@ -615,6 +625,12 @@ impl Dispatcher {
                 Some(part.next(Target::Keys, ops, Role::Share((0..count as u32).collect())))
             }
             Some(Next::Job(ops)) => Some(part.next(Target::Slot(Slot::FIRST), ops, Role::Atomic)),
+            Some(Next::Run(ops)) => {
+                self.wholes.remove(&(conn, token));
+                let mut run = part.next(Target::Slot(Slot::FIRST), ops, Role::Request);
+                run.request.write = true;
+                return self.route(run);
+            }
             _ => None,
         };
         if let Some(mut next) = next {

@@ -62,7 +62,7 @@ impl Load {
         }
     }
 
-    /// Whether it is a run that goes to a coordinator.
+    /// Whether it is a run whose commands may be in any shards.
     #[inline]
     pub(super) fn spans_shards(self) -> bool {
         self.run_commands > 0 && self.widened_from.is_some()

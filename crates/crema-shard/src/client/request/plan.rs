@@ -62,7 +62,8 @@ impl Request {
     pub fn of(self, conn: ConnId, token: Token, room: u32, deadline: MonoTime) -> ClientRequest {
         let Request { target, ops, load } = self;
         // Even a cross-shard read needs the log of its coordinator. Only `apply` executes runs.
-        let write = load.write || load.run_commands > 0 || load.to == Some(Destination::CrossShard);
+        let write =
+            load.write || load.run_commands > 0 && load.to.is_some() || load.to == Some(Destination::CrossShard);
         ClientRequest {
             conn,
             token,

@@ -5,6 +5,7 @@ use super::order::Arrival;
 use super::plain::{Call, RunCommand};
 use super::plan::{Planned, Request};
 use super::reply::Pending;
+use super::validated_read;
 use crate::input::Target;
 use crema_core::Run;
 use crema_core::operation::cross_shard::CrossShard;
@@ -82,9 +83,9 @@ impl RunBuilder {
         }
     }
 
-    /// Afterwards it has no command.
+    /// Afterwards it has no command. `is_alone`: whether its connection has no open request.
     #[inline]
-    pub(super) fn finish(&mut self) -> Option<(Planned, Arrival)> {
+    pub(super) fn finish(&mut self, is_alone: bool) -> Option<(Planned, Arrival)> {
         let (RunCommand { slot, growth, has_messages, proto, call, link, .. }, arrival @ Arrival { load, .. }) =
             self.head.take()?;
         let ops = Run { count: load.run_commands.into(), growth, has_messages, ops: &self.ops }.request();
@@ -93,7 +94,12 @@ impl RunBuilder {
         self.ops.clear();
         self.later.clear();
         self.reads_in_a_row = 0;
-        Some((Planned { request: Request { target: Target::Slot(slot), ops, load }, reply }, arrival))
+        // No session keeps the order of a validated read, so it would wait for open requests.
+        let (target, load) = match is_alone && load.spans_shards() && validated_read::takes_run(load, &ops) {
+            true => (Target::ValidatedRead, Load { to: None, ..load }),
+            false => (Target::Slot(slot), load),
+        };
+        Some((Planned { request: Request { target, ops, load }, reply }, Arrival { load, ..arrival }))
     }
 
     /// Bytes of memory.

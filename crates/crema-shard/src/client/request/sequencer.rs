@@ -155,7 +155,7 @@ impl Sequencer {
     /// Ends the run. [Push](Self::push) its request next, with the view of its commands.
     #[inline]
     pub fn take_run(&mut self) -> Option<(Planned, Arrival)> {
-        self.run.finish()
+        self.run.finish(self.open == 0)
     }
 
     /// Whether a read for this destination may follow a write of the connection through the log.

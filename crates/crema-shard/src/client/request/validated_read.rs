@@ -9,13 +9,15 @@
 //! The second round begins after the last answer of the first. If no version has changed, all values were current then.
 //! The transaction returns only the values that differ from those of the last try, so the log carries few of them.
 
+use super::load::Load;
 use bytes::Bytes;
 use crema_core::limits::{PLAIN_OPS, PLAIN_REPLY_BYTES};
 use crema_core::mutant::{Mutant, planted};
+use crema_core::operation::Effects;
 use crema_core::operation::cross_shard::{CrossShard, Version};
 use crema_core::operation::string::{Get, GetChanged};
 use crema_core::version::{LARGE_VERSION, ONE_COPY_VERSION};
-use crema_core::{Op, OpError, OpsRef, Reply, encode_trusted};
+use crema_core::{Op, OpError, OpsRef, Reply, Run, encode_trusted};
 
 /// The core thread would need too long for the rounds of more keys.
 pub(super) const MAX_KEYS: usize = 64 * 1024;
@@ -28,7 +30,7 @@ const MAX_HASHED_BYTES: usize = 64 << 20;
 
 #[derive(Debug)]
 pub(super) struct ValidatedRead {
-    /// Reads of one key each.
+    /// Reads of one key each: an ops block, or a run that spans shards.
     ops: Bytes,
     cluster_version: u32,
     tries: u32,
@@ -53,7 +55,15 @@ pub(super) enum Next {
     Read(Bytes, usize),
     /// Send this cross-shard request.
     Job(Bytes),
+    /// Send the run to a coordinator, where each command has its own limits and failures.
+    Run(Bytes),
     Done(Vec<Reply>),
+}
+
+/// Whether a run needs no coordinator.
+pub(super) fn takes_run(load: Load, request: &[u8]) -> bool {
+    let has_only_keys = |run: Run<'_>| Effects(run.ops).iter().all(|op| op.key().is_some());
+    !load.write && load.run_commands > 1 && Run::within(request).is_some_and(has_only_keys)
 }
 
 impl ValidatedRead {
@@ -62,11 +72,22 @@ impl ValidatedRead {
     }
 
     pub(super) fn keys(&self) -> usize {
-        OpsRef::trusted(&self.ops).map_or(0, |ops| ops.len())
+        Run::within(&self.ops)
+            .map_or_else(|| OpsRef::trusted(&self.ops).map_or(0, |ops| ops.len()), |run| run.count as usize)
+    }
+
+    pub(super) fn is_run(&self) -> bool {
+        CrossShard::uses_cross_shard_session(&self.ops)
+    }
+
+    /// `None` unless it is a run.
+    pub(super) fn give_up_run(&self) -> Option<Next> {
+        self.is_run().then(|| Next::Run(self.ops.clone()))
     }
 
     fn reads(&self) -> impl Iterator<Item = Op<'_>> {
-        OpsRef::trusted(&self.ops).into_iter().flat_map(|ops| ops.iter())
+        let (run, block) = (Run::within(&self.ops), OpsRef::trusted(&self.ops).ok().filter(|_| !self.is_run()));
+        Effects(run.unwrap_or_default().ops).iter().chain(block.into_iter().flat_map(|ops| ops.iter()))
     }
 
     pub(super) fn has_values(&self) -> bool {
@@ -97,7 +118,12 @@ impl ValidatedRead {
                     self.cluster_version < LARGE_VERSION
                         && values.iter().map(Reply::size).sum::<usize>() > PLAIN_REPLY_BYTES
                 };
-                match versions.iter().zip(&replies).all(is_same) || is_split() {
+                let is_valid = versions.iter().zip(&replies).all(is_same);
+                let has_limit = |value: &Reply| matches!(value, Reply::Error(error) if *error != OpError::WrongType);
+                if let Some(next) = self.give_up_run().filter(|_| !is_valid || values.iter().any(has_limit)) {
+                    return next;
+                }
+                match is_valid || is_split() {
                     true => Next::Done(values),
                     // With so many keys, nearly each write changes one of their slots.
                     false if self.tries < TRIES && self.keys() <= PLAIN_OPS => self.read_values(),

@@ -2,7 +2,7 @@
 
 use super::validated_read::{Next, ValidatedRead};
 use crate::compat::script_messages::take_script_message;
-use crate::effect::ClientResult;
+use crate::effect::{ClientResult, Refusal};
 use crate::memory::{Class, Reservation};
 use crate::message::MAX_SCRIPT_MESSAGES;
 use bytes::Bytes;
@@ -66,6 +66,10 @@ impl Whole {
             read: None,
             is_void: false,
         }
+    }
+
+    pub(super) fn is_validated_run(&self) -> bool {
+        matches!(&self.kind, Kind::ValidatedRead(read) if read.is_run())
     }
 
     pub(super) fn hold(&mut self, reservation: Option<Reservation>) {
@@ -139,8 +143,11 @@ impl Whole {
     pub(super) fn next_of_validated_read(&mut self) -> Option<Next> {
         let Kind::ValidatedRead(validated_read) = &mut self.kind else { return None };
         if let Some((_, failure)) = self.failed.pop() {
+            // At a deadline, no time is left.
+            let is_early = matches!(failure, ClientResult::NotApplied(Refusal::NoMajority(_) | Refusal::Lost(_)));
+            let next = validated_read.give_up_run().filter(|_| is_early);
             self.end(failure);
-            return None;
+            return next;
         }
         let mut next = validated_read.take(std::mem::take(&mut self.replies));
         if !validated_read.has_values() {
@@ -153,6 +160,7 @@ impl Whole {
                 // A transaction can wait for long work.
                 self.reservation = self.reservation.take().map(Reservation::without_turn);
             }
+            Next::Run(_) => {}
             Next::Done(replies) => (self.replies, self.kind) = (std::mem::take(replies), Kind::Each),
         }
         Some(next)
