@@ -44,7 +44,8 @@ impl<'a> Item<'a> {
     }
 
     pub(crate) fn encoded_len(self) -> usize {
-        self.lengths().1 + self.key.len() + self.value.len()
+        let digits = |n: usize| (usize::BITS - n.leading_zeros()).div_ceil(7) as usize;
+        digits(self.value.len() << 1 | 1) + digits(self.key.len()) + self.key.len() + self.value.len()
     }
 
     pub(crate) fn append_to(self, run: &mut Vec<u8>) {
@@ -81,7 +82,7 @@ pub(crate) struct ItemRun<'a>(pub(crate) &'a [u8]);
 impl<'a> Iterator for ItemRun<'a> {
     type Item = Item<'a>;
 
-    #[inline]
+    #[inline(always)]
     fn next(&mut self) -> Option<Item<'a>> {
         let (first, rest) = take_length(self.0)?;
         let (key_len, rest) = if first & 1 == 1 { take_length(rest)? } else { (0, rest) };
@@ -92,11 +93,16 @@ impl<'a> Iterator for ItemRun<'a> {
     }
 }
 
-#[inline]
+#[inline(always)]
 fn take_length(bytes: &[u8]) -> Option<(usize, &[u8])> {
     if let [short @ 0..0x80, rest @ ..] = bytes {
         return Some((usize::from(*short), rest));
     }
+    take_long_length(bytes)
+}
+
+#[inline]
+fn take_long_length(bytes: &[u8]) -> Option<(usize, &[u8])> {
     let (digits, rest) = bytes.split_at(bytes.iter().take(5).position(|byte| *byte < 0x80)? + 1);
     Some((digits.iter().rev().fold(0, |n, digit| n << 7 | usize::from(digit & 0x7f)), rest))
 }
@@ -128,11 +134,38 @@ pub(super) fn search<'a>(run: &'a [u8], key: &[u8]) -> (usize, Option<&'a [u8]>)
     (rank, None)
 }
 
-/// Most keys differ in their first bytes, which saves the call of `memcmp`.
-#[inline]
+/// Keys are short, so a call of `memcmp` would take longer.
+#[inline(always)]
 fn compare(a: &[u8], b: &[u8]) -> Ordering {
-    match (a.first_chunk(), b.first_chunk()) {
-        (Some(a), Some(b)) if a != b => u64::from_be_bytes(*a).cmp(&u64::from_be_bytes(*b)),
-        _ => a.cmp(b),
+    const WORD: usize = size_of::<u64>();
+    let Some(last) = a.len().min(b.len()).checked_sub(WORD).filter(|last| *last < 8 * WORD) else { return a.cmp(b) };
+    let word = |bytes: &[u8], at: usize| bytes[at..].first_chunk().map_or(0, |word| u64::from_be_bytes(*word));
+    let mut at = 0;
+    while at < last && word(a, at) == word(b, at) {
+        // The last word overlaps the one before.
+        at = last.min(at + WORD);
+    }
+    (word(a, at), a.len()).cmp(&(word(b, at), b.len()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keys_compare_as_their_bytes_do() {
+        let key = |len: usize, at| Vec::from_iter((0..len).map(|i| u8::from(i == at) * 200));
+        let keys = Vec::from_iter((0..26).chain([72, 73]).flat_map(|len| (0..=len).map(move |at| key(len, at))));
+        keys.iter().for_each(|a| keys.iter().for_each(|b| assert_eq!(compare(a, b), a.cmp(b), "{a:?} {b:?}")));
+    }
+
+    #[test]
+    fn an_item_knows_its_encoded_length() {
+        let lengths = [0, 1, 63, 64, 127, 128, 8_191, 8_192, 16_384];
+        for (key, value) in lengths.into_iter().flat_map(|key| lengths.map(|value| (vec![1; key], vec![2; value]))) {
+            let (item, mut run) = (Item::new(&key, &value), Vec::new());
+            item.append_to(&mut run);
+            assert_eq!(item.encoded_len(), run.len());
+        }
     }
 }

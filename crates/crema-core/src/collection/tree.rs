@@ -15,6 +15,7 @@ use std::ops::{Add, Range, RangeInclusive, Sub};
 use std::sync::Arc;
 
 const MAX_CHILDREN: usize = 32;
+const CACHE_LINE_BYTES: usize = 64;
 /// A full leaf has a size in this range, unless it has only one item.
 const LEAF_BYTES: RangeInclusive<usize> = 1024..=8192;
 /// Items that a full leaf should have at least. Few make a search fast.
@@ -44,16 +45,16 @@ enum Node {
     Lent,
 }
 
-/// The first 16 bytes of a key, filled up with zeros.
+/// The first 32 bytes of a key, filled up with zeros. Names such as `session:000000001234` differ only behind a common start.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-struct Prefix(u64, u64);
+struct Prefix(u64, u64, u64, u64);
 
 impl Prefix {
     fn of(key: &[u8]) -> Prefix {
-        let (mut bytes, len) = ([0; 16], key.len().min(16));
-        bytes[..len].copy_from_slice(&key[..len]);
-        let number = u128::from_be_bytes(bytes);
-        Prefix((number >> 64) as u64, number as u64)
+        let (mut words, len) = ([[0; 8]; 4], key.len().min(size_of::<Prefix>()));
+        words.as_flattened_mut()[..len].copy_from_slice(&key[..len]);
+        let [a, b, c, d] = words.map(u64::from_be_bytes);
+        Prefix(a, b, c, d)
     }
 }
 
@@ -173,8 +174,9 @@ impl Tree {
         None
     }
 
+    /// The accounted bytes depend on it, so it always looks at 16 bytes.
     fn has_keys(&self) -> bool {
-        self.prefix != Prefix::default()
+        (self.prefix.0, self.prefix.1) != (0, 0)
     }
 
     /// The leaf with the item at `rank`, and the item's rank in it.
@@ -230,7 +232,12 @@ impl Tree {
             first += children[..index].iter().map(Tree::len).sum::<usize>();
             tree = &children[index];
         }
-        let (rank, value) = item::search(tree.leaf_at(0).0, key);
+        let leaf = tree.leaf_at(0).0;
+        // Each item says where the next one begins, so the search would wait for one cache line after the other.
+        std::hint::black_box(
+            leaf.iter().take(*LEAF_BYTES.start()).step_by(CACHE_LINE_BYTES).fold(0, |all, byte| all | byte),
+        );
+        let (rank, value) = item::search(leaf, key);
         (first + rank, value)
     }
 

@@ -32,6 +32,9 @@ const REPLY_BYTES_PER_WORK: usize = 40;
 /// Most memory that a request allocates beyond the limit, only to be undone.
 const TRIAL_BYTES: u64 = PLAIN_REQUEST_BYTES as u64;
 
+/// The records of more keys would leave the cache before their turn.
+const TOUCHED_KEYS: usize = 1024;
+
 impl StateMachine {
     /// Continues with the first request that has no outcome, until one needs a worker.
     pub(super) fn apply_requests(&mut self, current: &mut Current, requests: &[Request<'_>]) -> Option<Wait> {
@@ -207,6 +210,7 @@ impl StateMachine {
 
     fn all_or_nothing(&mut self, index: LogIndex, ops: Ops<'_>, budget: &mut Budget) -> Reply {
         let before = (self.extras.last_token, self.extras.paused_until, self.extras.catalog.clone());
+        self.table.touch(ops.iter().take(TOUCHED_KEYS).filter_map(|op| op.key()));
         self.table.begin();
         self.extras.held_notices = Some(Vec::new());
         // The request continues beyond the limit. So the leader learns what it needs, before it evicts anything.
