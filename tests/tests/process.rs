@@ -16,6 +16,8 @@ mod copies;
 mod damage;
 #[path = "process/faults.rs"]
 mod faults;
+#[path = "process/five_nodes.rs"]
+mod five_nodes;
 #[path = "process/full.rs"]
 mod full;
 #[path = "process/full_disks.rs"]

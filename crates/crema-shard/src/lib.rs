@@ -18,7 +18,7 @@
 //!   compat/     protocols that only clusters with an earlier version use
 //!   cluster/    the cluster's table, and pure functions of it
 //!   memory/     the ledger of all memory beside the data
-//!   *.rs        what several of them share: inputs, effects, messages, the routing view
+//!   *.rs        what several of them share: inputs, effects, messages, the tracker of leaders, the routing view
 //! ```
 //!
 //! Imports form no circle. Between folders they point down this list, except that `pubsub` uses `leader`.
