@@ -9,7 +9,7 @@ use crate::load::{self, Measured, Operation, Plan, Target};
 use crate::plot::{Column, Panel};
 use crate::programs::crema_and_machine;
 use crate::queues::{QUEUE_KEYS, QUEUE_SCRIPT, load_script};
-use crate::servers::Servers;
+use crate::servers::{Servers, busiest};
 use crate::stats::{median, megabytes, table, thousands};
 use crema_tests::process::ports::Use;
 use crema_tests::process::{Context, Failure, Result};
@@ -85,6 +85,7 @@ struct Sample {
     measured: Measured,
     cpu_us: f64,
     busiest_us: f64,
+    busiest_node_us: f64,
     rss_bytes: u64,
 }
 
@@ -97,6 +98,8 @@ pub(crate) struct Outcome {
     pub cpu_us: f64,
     /// The same for the busiest thread, see [`Servers::thread_times`].
     pub busiest_us: f64,
+    /// The same for the busiest process.
+    pub busiest_node_us: f64,
     /// Resident memory of all servers.
     pub rss_bytes: u64,
     /// Medians of the ratios of each round.
@@ -116,8 +119,12 @@ impl Load {
     }
 
     pub(crate) fn conditions(&self) -> Result<String> {
+        Ok(format!("{NODES} processes each, {}", self.description()?))
+    }
+
+    pub(crate) fn description(&self) -> Result<String> {
         Ok(format!(
-            "{NODES} processes each, {} clients, {}-byte values, {} keys, {} s a phase, medians of {} rounds.\n{}",
+            "{} clients, {}-byte values, {} keys, {} s a phase, medians of {} rounds.\n{}",
             self.clients,
             self.value_bytes,
             thousands(self.keys.into()),
@@ -312,15 +319,14 @@ fn measure(
     // The system counts processor time in steps of 10 ms, and a low rate needs few of them.
     let measured = run(Duration::from_secs(load.seconds.max(if rate.is_some() { 2 } else { 1 })))?;
     let after = servers.usage()?;
-    let since =
-        |(thread, time): (_, Duration)| time.saturating_sub(*threads_before.get(&thread).unwrap_or(&Duration::ZERO));
-    let busiest = servers.thread_times()?.into_iter().map(since).max().unwrap_or_default();
+    let (thread, node) = busiest(&threads_before, &servers.thread_times()?);
     if measured.wrong > 0 {
         return Err(Failure::new(format!("{} wrong replies", measured.wrong)));
     }
     let operations = (measured.per_second * measured.seconds).max(1.0);
-    let cpu_us = after.cpu.saturating_sub(before.cpu).as_secs_f64() * 1e6 / operations;
-    Ok(Sample { measured, cpu_us, busiest_us: busiest.as_secs_f64() * 1e6 / operations, rss_bytes: after.rss_bytes })
+    let times = [after.cpu.saturating_sub(before.cpu), thread, node];
+    let [cpu_us, busiest_us, busiest_node_us] = times.map(|time| time.as_secs_f64() * 1e6 / operations);
+    Ok(Sample { measured, cpu_us, busiest_us, busiest_node_us, rss_bytes: after.rss_bytes })
 }
 
 fn summarize(own: &[Sample], reference: Option<&[Sample]>) -> Outcome {
@@ -334,6 +340,7 @@ fn summarize(own: &[Sample], reference: Option<&[Sample]>) -> Outcome {
         p99_ms: of(|s| s.measured.p99_ms),
         cpu_us: of(|s| s.cpu_us),
         busiest_us: of(|s| s.busiest_us),
+        busiest_node_us: of(|s| s.busiest_node_us),
         rss_bytes: of(|s| s.rss_bytes as f64) as u64,
         against_reference: reference.map(|other| Ratios {
             per_second: against(other, |s| s.measured.per_second),

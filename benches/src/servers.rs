@@ -65,6 +65,20 @@ impl Servers {
     }
 }
 
+/// The processor time of the busiest thread, and of the busiest process, between two [`Servers::thread_times`].
+pub(crate) fn busiest(
+    before: &BTreeMap<PathBuf, Duration>,
+    after: &BTreeMap<PathBuf, Duration>,
+) -> (Duration, Duration) {
+    let (mut of_thread, mut processes) = (Duration::ZERO, BTreeMap::new());
+    for (thread, time) in after {
+        let time = time.saturating_sub(before.get(thread).copied().unwrap_or_default());
+        of_thread = of_thread.max(time);
+        *processes.entry(thread.parent()).or_insert(Duration::ZERO) += time;
+    }
+    (of_thread, processes.into_values().max().unwrap_or_default())
+}
+
 pub(crate) fn usage(roots: Vec<u32>) -> Result<Usage> {
     let (ticks, pages) = sum(&all_processes()?, roots);
     Ok(Usage {
@@ -111,6 +125,14 @@ mod tests {
         let all = [stat(5, 1, 1, 10), stat(6, 5, 2, 20), stat(7, 6, 4, 40), stat(8, 1, 8, 80)];
         assert_eq!(sum(&all, vec![5]), (7, 70));
         assert_eq!(sum(&all, vec![6, 8]), (14, 140));
+    }
+
+    #[test]
+    fn the_busiest_thread_need_not_be_in_the_busiest_process() {
+        let time = |(thread, seconds): (&str, u64)| (PathBuf::from(thread), Duration::from_secs(seconds));
+        let before = [("1/task/1", 10), ("3/task/3", 20)].map(time).into();
+        let after = [("1/task/1", 13), ("1/task/2", 4), ("3/task/3", 25)].map(time).into();
+        assert_eq!(busiest(&before, &after), (Duration::from_secs(5), Duration::from_secs(7)));
     }
 
     #[test]

@@ -42,7 +42,7 @@ pub(super) const SECTIONS: [Section; 10] = [
     },
     Section {
         name: "shards",
-        flags: "--any-node --counts 1,16,256,1024 --pipelines 16 --seconds 1 --rounds 3",
+        flags: "--nodes 3,5 --both-clients --counts 1,5,16,256,1024 --pipelines 16 --seconds 1 --rounds 3",
         quick_flags: "--counts 1,16 --idle-counts 64 --idle-seconds 1 --pipelines 16 --seconds 1 --rounds 1",
         form: Form::Plot("Rate, processor time and idle cost by shards"),
     },
