@@ -2,6 +2,7 @@
 
 use crate::config::GossipConfig;
 use crate::events::GossipUpdate;
+use crate::inspect::KIND_ACK;
 use crate::inspect::tests::{any_message, messages_that_make_chitchat_panic};
 use crate::secure::keys::{ClusterKey, KeyRing};
 use crate::secure::{Credentials, Security};
@@ -51,6 +52,24 @@ fn lossy(percent: u64) -> Hooks {
 
 async fn start_with(config: GossipConfig, hooks: Hooks) -> Gossip {
     timeout(PATIENCE, Gossip::start_with(config, hooks)).await.expect("gossip starts").unwrap()
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_handshake_without_news_has_no_third_message() {
+    pace_clock();
+    let since_ack = Arc::new(AtomicU64::new(0));
+    let counter = since_ack.clone();
+    let count = filter(move |_, message| {
+        match message[3] {
+            KIND_ACK => counter.store(0, Ordering::Relaxed),
+            _ => drop(counter.fetch_add(1, Ordering::Relaxed)),
+        }
+        true
+    });
+    let a = start(1, &[]).await;
+    let b = start_with(config(2, &[a.addr()]), count).await;
+    all_see(&[&a, &b], &[1, 2]).await;
+    eventually("40 messages without an ACK", || since_ack.load(Ordering::Relaxed) >= 40).await;
 }
 
 #[tokio::test(start_paused = true)]

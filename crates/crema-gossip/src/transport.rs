@@ -21,7 +21,7 @@ use crate::secure::unauthenticated::{Replacement, UnauthenticatedLimit, Unauthen
 use crate::secure::{ChannelError, OpeningError, Proofs, Security, Stream, Versions, read_opening, write_opening};
 use async_trait::async_trait;
 use chitchat::transport::{RecvOutcome, SendOutcome, Socket, Transport, UdpSocket as ChitchatUdp};
-use chitchat::{ChitchatEnvelope, ProtocolVersion};
+use chitchat::{ChitchatEnvelope, ChitchatMessage, ProtocolVersion};
 use crema_core::NodeId;
 use serde::{Deserialize, Serialize};
 use std::collections::HashMap;
@@ -717,6 +717,11 @@ impl Socket for WireSocket {
 
     /// Chitchat's only task waits for it, so it only queues the message.
     async fn send(&mut self, to: SocketAddr, envelope: ChitchatEnvelope) -> anyhow::Result<SendOutcome> {
+        let is_empty = matches!(&envelope.message, ChitchatMessage::Ack { delta } if *delta == Default::default());
+        // An ACK has no heartbeats, and no peer waits for it. Only a goodbye needs its confirmation.
+        if is_empty && self.wire.goodbye.load(Ordering::Relaxed) == GOODBYE_NONE {
+            return Ok(SendOutcome { num_bytes_sent: 0 });
+        }
         match self.encoder.encode(envelope).await {
             Ok(message) => {
                 let num_bytes_sent = message.len();
