@@ -224,10 +224,14 @@ impl StateMachine {
         }
     }
 
-    /// The reply of [`Version`]. It is `Nil` while the entry that has changed the key can change it again.
+    /// The reply of [`Version`]. It is `Nil` while the entry that has changed the key can change it again, and while
+    /// the key has an expired field, because more can expire without a write.
     fn version_of(&self, key: KeyRef<'_>, view: View<'_>) -> Result<Reply, Unread> {
         let changed = Some(self.table.versions.of(key.slot)).filter(|index| *index <= self.applied);
         View { access: Access::Peek, ..view }.entry(key, |entry| {
+            let first_expiry = entry.and_then(|entry| entry.first_expiry());
+            let changed =
+                changed.filter(|_| first_expiry.is_none_or(|at| !has_expired(at, view.time.cutoff_at(view.now).0)));
             Ok(changed.map_or(Reply::Nil, |index| Reply::Int((index.0 * 2 + u64::from(entry.is_some())) as i64)))
         })
     }

@@ -3,6 +3,8 @@
 use super::*;
 use crate::collection::Encoding;
 use crate::operation::collections::testing::Shard;
+use crate::operation::cross_shard::Version;
+use crate::{KeyRef, LogTime, ReadResult, Reply, encode_ops};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The hash `h` with the fields `a`, `b` and `c`, in both encodings.
@@ -16,6 +18,16 @@ fn shards() -> [Shard; 2] {
 
 fn names(numbers: Range<usize>, suffix: &str) -> String {
     format!("fields {} {}", numbers.len(), Vec::from_iter(numbers.map(|i| format!("f{i}{suffix}"))).join(" "))
+}
+
+#[test]
+fn a_validated_read_notices_an_expired_field() {
+    let version = encode_ops(&[Version { key: KeyRef::new(1, b"h").unwrap() }.into()]).unwrap();
+    for mut shard in shards() {
+        shard.expect("hpexpire h 10 fields 1 a -> [1]");
+        let [before, after] = [10, 11].map(|ms| shard.machine.read(&version, LogTime(shard.now + ms)));
+        assert!(matches!((before, after), (ReadResult::Reply(Reply::Int(_)), ReadResult::Reply(Reply::Nil))));
+    }
 }
 
 #[test]
