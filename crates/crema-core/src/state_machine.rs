@@ -37,7 +37,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 mod commits;
-mod in_doubt;
+pub mod in_doubt;
 mod jobs;
 mod long;
 mod memory;

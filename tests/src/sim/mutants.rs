@@ -317,7 +317,7 @@ pub const IN_SCENARIOS: [Mutant; 71] = [
     Mutant::NoWound,
     Mutant::AppendedAtLeaderAlone,
     Mutant::ReadAfterAppended,
-    Mutant::TogetherTwice,
+    Mutant::DivisionNotReset,
     Mutant::GrantAfterAppended,
     Mutant::HolderLends,
     Mutant::SnapshotOmitsOffers,

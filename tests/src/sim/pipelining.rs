@@ -265,7 +265,7 @@ impl Client {
         let joins = |plain: &RunCommand| {
             plain.load.write
                 || !matches!(lease, Some(Lease::Answers(_)))
-                    && (routing.spans_runs()
+                    && (routing.runs_span_shards()
                         || self.sequencer.run_takes_read(plain.load.to.and_then(Destination::shard)))
         };
         if let [command] = &commands[..]
@@ -284,8 +284,10 @@ impl Client {
     }
 
     fn join(&mut self, world: &World, view: &RoutingView, (plain, op): (&RunCommand, &[u8]), arrival: Arrival) {
-        if !self.sequencer.fits_run(&arrival, op.len(), view.epoch) {
-            self.end_run(world, view);
+        if !self.sequencer.fits_run(&arrival, op.len(), view.epoch)
+            && let Some((planned, arrival)) = self.sequencer.take_followed_run()
+        {
+            self.send(world, view, planned, arrival);
         }
         if !self.sequencer.join(plain, op, &arrival, view.epoch) {
             self.end_run(world, view);

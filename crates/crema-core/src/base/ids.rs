@@ -172,7 +172,7 @@ pub struct WaiterId {
     pub number: u64,
 }
 
-/// A node's report that it leads a shard. Gossip carries it to the trackers of all other nodes.
+/// A node's report that it leads a shard. Gossip carries it to the `ShardLeaderTracker` of each other node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ShardLeaderInfo {
     /// The shard.

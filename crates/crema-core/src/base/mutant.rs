@@ -277,7 +277,7 @@ pub enum Mutant {
     /// A leader answers reads between its early report of a `Prepare` and applying it.
     ReadAfterAppended,
     /// Requests that have failed together run again on the same write sets.
-    TogetherTwice,
+    DivisionNotReset,
     /// A follower gets a lease without a `Prepare` that its leader has reported early.
     GrantAfterAppended,
     /// A holder lends its state machine, and acknowledges entries whose keys it has not marked.
@@ -446,7 +446,7 @@ impl Mutant {
         Mutant::NoWound,
         Mutant::AppendedAtLeaderAlone,
         Mutant::ReadAfterAppended,
-        Mutant::TogetherTwice,
+        Mutant::DivisionNotReset,
         Mutant::GrantAfterAppended,
         Mutant::HolderLends,
         Mutant::SnapshotOmitsOffers,

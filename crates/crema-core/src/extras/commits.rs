@@ -59,7 +59,7 @@ pub(crate) struct Commits {
     /// As a participant.
     pub(crate) prepared: Option<Prepared>,
     /// As a coordinator: the last committed job of each participant. It prepares no further job there before the
-    /// participant has finished this one, so that never needs an earlier outcome.
+    /// participant has finished this one. So no participant needs an earlier outcome.
     pub(crate) decided: BTreeMap<ShardId, TxnId>,
     /// The same from the coordinators that it has absorbed.
     pub(crate) inherited: BTreeSet<(ShardId, TxnId)>,

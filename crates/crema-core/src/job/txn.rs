@@ -1,6 +1,6 @@
 //! A job that uses several shards. See `docs/design/transactions.md`.
 //!
-//! It executes every operation of its requests on the write sets, and checks all limits. The logs get only the effects and
+//! It executes its requests on the write sets, except blind writes, and checks all limits. The logs get only the effects and
 //! the replies, so `apply` cannot refuse a part.
 
 use super::division::Division;
@@ -131,7 +131,7 @@ pub(super) fn run(
             runner.bytes = write_set.members.borrow().all.iter().map(|member| member.effects.len()).sum();
             return attempt(start, if division.ends_job { &front[..division.len()] } else { front }, runner, replies);
         }
-        if !planted(Mutant::TogetherTwice) && !division.reset(&*shards) {
+        if !planted(Mutant::DivisionNotReset) && !division.reset(&*shards) {
             // Without a result, the coordinator gives the attempt up.
             return JobResult::default();
         }

@@ -14,7 +14,7 @@ const REQUEST_START: [u8; 2] = [1, CROSS_SHARD_CODE];
 /// Most bytes of a request beside [`CrossShard::ops`].
 const HEAD_BYTES: usize = 32;
 
-/// Atomic operations that may use any shard. It is the only operation of its request, and has their reply.
+/// Atomic operations, or one run, that may use any shard. It is the only operation of its request, and has their reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CrossShard<'a> {
     /// A slot of the shard whose session carries it: all declared keys are there, but its scripts may reach others.

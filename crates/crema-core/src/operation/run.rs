@@ -20,7 +20,7 @@ const PREFIX: [u8; 2] = [1, 79];
 const MOST_HEAD_BYTES: usize = 13;
 
 /// Each command is atomic by itself, has its own reply, and uses one number of the session. Gateway, link and leader read
-/// only the head. It is the only operation of its request.
+/// only the head. It is the only operation of its request, which can be a cross-shard one.
 ///
 /// The reply is a [`Reply::Run`] for the first commands. Any other reply is that of the first command alone.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -2,6 +2,7 @@
 //!
 //! ```text
 //!   participant:  Prepare --> keys and log time stand still --Finish--> effects applied or dropped
+//!                                \--Narrow--> only its keys are locked --Finish--> the same
 //!   coordinator:  Decide --> own effects, sessions, and the record that participants ask for
 //! ```
 
@@ -28,15 +29,10 @@ use bytes::Bytes;
 const MAX_LISTED_OPS: usize = 4096;
 
 impl StateMachine {
-    /// The job whose outcome the shard waits for.
+    /// The job that locks the whole shard until its outcome arrives.
     #[inline]
     pub fn prepared(&self) -> Option<TxnId> {
         self.extras.commits.prepared.as_ref().map(|prepared| prepared.job)
-    }
-
-    /// Whether [`Step::Narrow`] would let the shard go on.
-    pub fn can_narrow(&self, job: TxnId) -> bool {
-        in_doubt::key_locks(self, job).is_some()
     }
 
     /// The prepared jobs that lock only their keys.

@@ -13,8 +13,13 @@ use crate::operation::{Effects, Op};
 use crate::version::KEY_LOCK_VERSION;
 use std::collections::BTreeSet;
 
+/// Whether `Narrow` would let the shard go on.
+pub fn can_narrow(machine: &StateMachine, job: TxnId) -> bool {
+    key_locks(machine, job).is_some()
+}
+
 /// The locks and the effects of the prepared transaction, if it is this one and can be narrowed.
-pub(super) fn key_locks(machine: &StateMachine, job: TxnId) -> Option<(KeyLocks<'_>, &[u8])> {
+fn key_locks(machine: &StateMachine, job: TxnId) -> Option<(KeyLocks<'_>, &[u8])> {
     let prepared = machine.extras.commits.prepared.as_ref().filter(|prepared| prepared.job == job)?;
     let (locks, effects) = KeyLocks::of_effects(&prepared.effects);
     Some((

@@ -13,6 +13,7 @@ use crate::error::OpError;
 use crate::extras::author::Author;
 use crate::extras::changes::Events;
 use crate::extras::session::{SessionTag, Verdict};
+use crate::extras::waiters::Waiters;
 use crate::ids::LogIndex;
 use crate::limits::{Allowance, PLAIN_REPLY_BYTES, PLAIN_REQUEST_BYTES, RequestLimits};
 use crate::log::codec::{Ops, Request};
@@ -34,6 +35,12 @@ const TRIAL_BYTES: u64 = PLAIN_REQUEST_BYTES as u64;
 
 /// The records of more keys would leave the cache before their turn.
 const TOUCHED_KEYS: usize = 1024;
+
+/// Most writes have one key without waiters. They need not hide their change from readers.
+fn may_wake(waiters: &Waiters, ops: Ops<'_>) -> bool {
+    let key = if let Ops::One(op) = ops { op.key() } else { None };
+    key.is_none_or(|key| waiters.wait_for(key.db, key.bytes))
+}
 
 impl StateMachine {
     /// Continues with the first request that has no outcome, until one needs a worker.
@@ -159,7 +166,7 @@ impl StateMachine {
         if !owns_all {
             return Ok(self.wrong_slot());
         }
-        let serves = !self.waiters().is_empty() && self.may_wake_waiters(ops);
+        let serves = !self.waiters().is_empty() && may_wake(self.waiters(), ops);
         let in_steps = match ops {
             Ops::One(op) => op.writes_in_steps(),
             Ops::Several(ops) => ops.is_write(),
@@ -200,12 +207,6 @@ impl StateMachine {
     /// A shard that is above its limit still takes requests that leave it no larger.
     fn most_used(&self) -> u64 {
         self.limits.most().max(self.used())
-    }
-
-    /// Most writes have one key without waiters. They need not hide their change from readers.
-    fn may_wake_waiters(&self, ops: Ops<'_>) -> bool {
-        let key = if let Ops::One(op) = ops { op.key() } else { None };
-        key.is_none_or(|key| self.waiters().wait_for(key.db, key.bytes))
     }
 
     fn all_or_nothing(&mut self, index: LogIndex, ops: Ops<'_>, budget: &mut Budget) -> Reply {

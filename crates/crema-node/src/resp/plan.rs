@@ -422,7 +422,7 @@ fn may_join(ctx: &Context<'_>, state: &ClientState, parsed: &Parsed<'_>) -> bool
     let fits = if op.is_write() {
         ctx.joins != Joins::Nothing
     } else {
-        ctx.joins == Joins::WritesAndReads && (follows_writes() || ctx.routing().spans_runs())
+        ctx.joins == Joins::WritesAndReads && (follows_writes() || ctx.routing().runs_span_shards())
     };
     // A full disk can refuse a whole run, also its reads.
     fits && state.replies == Replies::On && state.will_read.is_empty() && !ctx.view.has_full_disk

@@ -51,7 +51,7 @@ impl Leading {
                 _ if group.state().is_lent() => {}
                 Transfer => group.hold_transfer(leader.holds_transfer()),
                 Chunks => self.propose_chunks(group, now, out),
-                Outcome => participant.propose_finish(leader, group, now, out),
+                Outcome => participant.propose_next_step(leader, group, now, out),
                 Locked | Reshaping | Sealed | Prepared => {}
                 JobRunning => participant.make_room_for_lock(leader, group, now),
                 LockPending => {

@@ -170,17 +170,9 @@ impl World {
         self.input(to, HostInput::Frame { peer, process, channel: Channel::Urgent, frame: frame.into() });
     }
 
-    /// Sends false gossip about a leader.
-    pub fn gossip_lie(&mut self, to: NodeId, lie: ShardLeaderInfo) {
-        self.trace.note(
-            self.now,
-            format!("{to:?} receives false gossip: {:?} leads {:?} in {}", lie.leader, lie.shard, lie.term),
-        );
-        self.input(to, HostInput::LeaderHint(lie));
-    }
-
-    /// Sends `to` gossip about a leader.
+    /// Sends `to` gossip about a leader, which may be false.
     pub fn gossip_hint(&mut self, to: NodeId, hint: ShardLeaderInfo) {
+        self.trace.note(self.now, format!("{to:?} receives invented gossip: {hint:?}"));
         self.input(to, HostInput::LeaderHint(hint));
     }
 

@@ -1,8 +1,8 @@
 //! A shard's leader as a participant of two-phase commit.
 //!
 //! ```text
-//!   free --Lock--> one batch of writes --the log is applied--> locked --Prepare--> prepared --Finish--> free
-//!                                                                 \--Finish, or no renewal-------------/
+//!   free --Lock--> one batch of writes --the log is applied--> locked --Prepare--> prepared --Finish or Narrow--> free
+//!                                                                 \--Finish, or no renewal-----------------------/
 //! ```
 //!
 //! Safety does not depend on locks. A leader proposes `Prepare` only directly after the entry whose state the job has
@@ -24,6 +24,7 @@ use crema_core::job::LockedShard;
 use crema_core::log::commit::Step;
 use crema_core::mutant::{Mutant, planted};
 use crema_core::operation::large::Long;
+use crema_core::state_machine::in_doubt;
 use crema_core::version::CROSS_SHARD_VERSION;
 use crema_core::{LargeEntry, LogIndex, MonoTime, NodeId, Now, ShardId, StateMachine, TxnId};
 use std::collections::{BTreeMap, VecDeque};
@@ -46,9 +47,9 @@ pub(crate) struct Participant {
     batch_after: Option<u64>,
     logging: Option<Logging>,
     /// A `Finish` or `Narrow` that is not proposed yet.
-    outcome: Option<Step<'static>>,
+    next_step: Option<Step<'static>>,
     /// The index of the last one that this leader has proposed.
-    finish: LogIndex,
+    last_step: LogIndex,
     /// When it first saw that the shard is prepared for this transaction.
     prepared_since: Option<(TxnId, MonoTime)>,
     releases: Releases,
@@ -201,8 +202,8 @@ impl Participant {
 
     /// Lets the prepared transaction lock only its keys, if it can.
     pub(super) fn narrow(&mut self, group: &Group, job: TxnId) {
-        if group.applied() == group.last_index() && group.data().is_some_and(|data| data.can_narrow(job)) {
-            self.outcome.get_or_insert(Step::Narrow(job));
+        if group.applied() == group.last_index() && group.data().is_some_and(|data| in_doubt::can_narrow(data, job)) {
+            self.next_step.get_or_insert(Step::Narrow(job));
         }
     }
 
@@ -212,7 +213,7 @@ impl Participant {
         // The target of a merge takes a sealed state.
         let is_over = !(has_committed && group.state().is_sealed());
         if is_over && self.open_job(group).is_some_and(|open| open == job || planted(Mutant::FinishOtherJob)) {
-            self.outcome = Some(Step::Finish(job, has_committed));
+            self.next_step = Some(Step::Finish(job, has_committed));
         }
     }
 
@@ -247,12 +248,12 @@ impl Participant {
         self.waiting.is_empty()
             && self.lock.is_none()
             && self.logging.is_none()
-            && self.outcome.is_none()
+            && self.next_step.is_none()
             && self.global_lock.is_empty()
     }
 
     pub(crate) fn has_work(&self, group: &Group) -> bool {
-        self.outcome.is_some() || self.has_early_report(group) || self.lock.is_none() && !self.waiting.is_empty()
+        self.next_step.is_some() || self.has_early_report(group) || self.lock.is_none() && !self.waiting.is_empty()
     }
 
     #[inline]
@@ -262,7 +263,7 @@ impl Participant {
 
     /// Whether an outcome is not proposed yet.
     pub(crate) fn has_outcome(&self) -> bool {
-        self.outcome.is_some()
+        self.next_step.is_some()
     }
 
     /// Whether a transaction or a split waits for the shard.
@@ -299,7 +300,7 @@ impl Participant {
     #[inline]
     pub(crate) fn open_job(&self, group: &Group) -> Option<TxnId> {
         let preparing = self.logging.map(|logging| logging.job).filter(|job| job.coordinator != group.shard());
-        preparing.or(group.data().and_then(StateMachine::prepared)).filter(|_| self.finish <= group.applied())
+        preparing.or(group.data().and_then(StateMachine::prepared)).filter(|_| self.last_step <= group.applied())
     }
 
     /// The transaction whose coordinator this leader should ask for the outcome, because it has waited for `patience`.
@@ -462,8 +463,8 @@ impl Participant {
             LockOwner::Transaction(job, ticket) => (job, ticket),
             LockOwner::Split => return Granted::Split,
             LockOwner::Finish(job, has_committed) => {
-                self.outcome = Some(Step::Finish(job, has_committed));
-                self.propose_finish(leader, group, now, out);
+                self.next_step = Some(Step::Finish(job, has_committed));
+                self.propose_next_step(leader, group, now, out);
                 return Granted::NoOne;
             }
             LockOwner::Release => {
@@ -627,14 +628,14 @@ impl Participant {
         }
     }
 
-    /// Proposes an outcome that has arrived.
+    /// Proposes the waiting `Finish` or `Narrow`.
     #[inline]
-    pub(crate) fn propose_finish(&mut self, leader: &mut Leader, group: &mut Group, now: Now, out: &mut Effects) {
-        let Some(step) = self.outcome.clone() else { return };
+    pub(crate) fn propose_next_step(&mut self, leader: &mut Leader, group: &mut Group, now: Now, out: &mut Effects) {
+        let Some(step) = self.next_step.clone() else { return };
         debug_assert!(!leader.is_between_chunks(), "the outcome follows the whole `Prepare`");
         let entry = step.encode(group.stamp(now), 0);
         if leader.propose_entries(group, vec![(entry, Vec::new())], now, out) {
-            (self.outcome, self.finish) = (None, group.last_index());
+            (self.next_step, self.last_step) = (None, group.last_index());
             // A prepared shard has ignored it.
             leader.repeat_version();
         }

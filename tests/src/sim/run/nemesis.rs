@@ -312,7 +312,7 @@ impl Run<'_> {
                 let leader = *self.rng.pick(&self.world.ids());
                 let known = self.world.host(node).map_or(0, |h| h.view().shard(shard).map_or(0, |s| s.term.0));
                 let term = Term(known + *self.rng.pick(&[0, 1, 3, 1_000_000]));
-                self.world.gossip_lie(node, ShardLeaderInfo { shard, leader, term });
+                self.world.gossip_hint(node, ShardLeaderInfo { shard, leader, term });
                 self.injected(fault);
                 return;
             }

@@ -217,7 +217,7 @@ fn round_trips(s: &Scenario) -> u64 {
 
 #[test]
 fn requests_share_their_round_trips_and_count_once_if_that_fails() {
-    finds(Mutant::TogetherTwice, |seed| {
+    finds(Mutant::DivisionNotReset, |seed| {
         let options = Options { seed, nodes: 4, replication: 1, client_memory: 1 << 30, ..Options::default() };
         let mut s = Scenario::with_shards(options, |world| world.worker = run_job);
         s.reply_to(NodeId(1), "setrange d 60000 x");

@@ -80,7 +80,9 @@ fn a_participant_learns_the_outcome_from_the_merge_target_of_its_coordinator() {
             s.world.reshape(node, MERGE);
             s.world.run_until(Duration::from_millis(500), is_merged);
         }
-        assert!(is_merged(&s.world) && any_replica(&s.world, third, is_prepared));
+        let is_in_doubt =
+            |replica: &Replica| matches!(replica.machine(), Machine::Data(data) if !data.in_doubt().is_empty());
+        assert!(is_merged(&s.world) && any_replica(&s.world, third, is_in_doubt));
         s.world.heal_cuts();
         s.run(2_000);
         s.reply_to(node, &format!("get {other}")) == "$1 1"

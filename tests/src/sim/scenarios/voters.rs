@@ -288,7 +288,7 @@ fn false_gossip_about_a_leader_costs_only_one_hop() {
     for at in s.world.ids() {
         for liar in s.world.ids().into_iter().filter(|n| *n != leader && *n != at) {
             for later in [1, 1_000_000] {
-                s.world.gossip_lie(at, ShardLeaderInfo { shard: SHARD, leader: liar, term: Term(term.0 + later) });
+                s.world.gossip_hint(at, ShardLeaderInfo { shard: SHARD, leader: liar, term: Term(term.0 + later) });
                 s.run(1);
                 let conn = s.world.connect();
                 let asked = s.ask(at, conn, "k", &set("v"), PATIENCE);

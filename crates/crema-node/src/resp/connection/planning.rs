@@ -269,8 +269,10 @@ impl Connection {
     #[inline]
     fn join(&mut self, plain: &RunCommand, view: &RoutingView, began: MonoTime) {
         let arrival = self.arrival(plain.load, view, began);
-        if !self.sequencer.fits_run(&arrival, self.state.operation.len(), view.epoch) {
-            self.end_run(view);
+        if !self.sequencer.fits_run(&arrival, self.state.operation.len(), view.epoch)
+            && let Some(run) = self.sequencer.take_followed_run()
+        {
+            self.send_run(run, view);
         }
         if !self.sequencer.join(plain, &self.state.operation, &arrival, view.epoch) {
             self.end_run(view);
@@ -280,9 +282,14 @@ impl Connection {
     /// Call this before any other reply gets its place.
     #[inline]
     fn end_run(&mut self, view: &RoutingView) {
-        if let Some((planned, arrival)) = self.sequencer.take_run() {
-            self.send(planned, view, arrival, arrival.began.after(self.link.front.deadline), false);
+        if let Some(run) = self.sequencer.take_run() {
+            self.send_run(run, view);
         }
+    }
+
+    #[inline]
+    fn send_run(&mut self, (planned, arrival): (Planned, Arrival), view: &RoutingView) {
+        self.send(planned, view, arrival, arrival.began.after(self.link.front.deadline), false);
     }
 
     /// Queues the reply. The sequencer decides when the request leaves.

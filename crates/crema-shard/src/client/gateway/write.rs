@@ -180,7 +180,7 @@ impl Write {
                 executed = self.first.commands;
                 let rest = repeat_n(Reply::Error(OpError::AfterFailure), executed as usize - 1);
                 let results = self.replies.drain(..).chain([reply]).chain(rest).map(result_of).collect();
-                self.next_member(ClientResult::Mixed(results), ended);
+                self.end_first_with(ClientResult::Mixed(results), ended);
             }
             reply => self.take_one(reply, ended),
         }
@@ -213,11 +213,11 @@ impl Write {
 
     #[inline]
     fn end_first(&mut self, reply: Reply, ended: &mut Vec<Ended>) {
-        self.next_member(if self.spans_shards() { result_of_spanning_run(reply) } else { result_of(reply) }, ended);
+        self.end_first_with(if self.spans_shards() { result_of_spanning_run(reply) } else { result_of(reply) }, ended);
     }
 
     #[inline]
-    fn next_member(&mut self, result: ClientResult, ended: &mut Vec<Ended>) {
+    fn end_first_with(&mut self, result: ClientResult, ended: &mut Vec<Ended>) {
         ended.push(self.first.end(result));
         self.first = self.later.pop_front().unwrap_or(Member { commands: 0, ..self.first });
     }

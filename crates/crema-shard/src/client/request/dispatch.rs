@@ -9,7 +9,7 @@
 //! **Order.** A shard executes the parts of a connection in order. When slots move, earlier parts may come back. So
 //! the connection's new requests are held until all open parts have a result, and then follow those that came back.
 //! Parts that were planned before the move go to one shard at a time, and become cross-shard requests if they are atomic.
-//! A run that is held falls apart into its commands, because they may belong to different shards now.
+//! A held run of one shard falls apart into its commands, because they may belong to different shards now.
 
 use super::chains::{Chains, Member};
 use super::split::{self, Piece};

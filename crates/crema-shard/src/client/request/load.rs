@@ -70,7 +70,7 @@ impl Load {
 
     /// As if it had not been widened.
     #[inline]
-    pub(super) fn as_narrow(self) -> Load {
+    pub(super) fn without_widening(self) -> Load {
         Load { to: self.widened_from.map(Destination::Shard).or(self.to), widened_from: None, ..self }
     }
 

@@ -110,7 +110,7 @@ impl Traits {
 
     /// Whether a failure at any shard stops it. Each write depends on the earlier ones at its own shard.
     fn depends_on_all_shards(load: Load, rule: Rule) -> bool {
-        let Traits { is_plain, changes, .. } = Traits::of(load.as_narrow(), Epoch::default());
+        let Traits { is_plain, changes, .. } = Traits::of(load.without_widening(), Epoch::default());
         changes && (rule == Rule::Strict || rule == Rule::Queues && !is_plain)
     }
 
@@ -129,7 +129,10 @@ impl Traits {
     fn waits_for(self, earlier: Traits, rule: Rule) -> bool {
         let both_plain = self.is_plain && earlier.is_plain;
         // Otherwise two reads of one key could change their order when a connection begins to widen its requests.
-        let both_read = !self.changes && !earlier.changes && self.is_in_txn == earlier.is_in_txn;
+        let same_path = self.is_in_txn == earlier.is_in_txn;
+        // A validated read can begin again, and would then be newer than a later read of its keys.
+        let may_repeat = earlier.is_cross_shard && !earlier.is_in_txn;
+        let both_read = !self.changes && !earlier.changes && same_path && !may_repeat;
         let same_call = self.call.is_some() && self.call == earlier.call;
         let same_shard = self.place.is_some() && self.place == earlier.place;
         !same_shard
@@ -240,7 +243,7 @@ impl Order {
     /// A run that spans shards calls this for each command.
     #[inline]
     pub(super) fn count_change_of_shard(&mut self, load: Load, rule: Rule, epoch: Epoch, continues_run: bool) {
-        let narrow = Traits::of(load.as_narrow(), epoch);
+        let narrow = Traits::of(load.without_widening(), epoch);
         let last = std::mem::replace(&mut self.last, narrow);
         // A message waits for a cross-shard request, too.
         let would_wait = narrow.waits_for(last, rule) && narrow.can_join_txn() && last.can_join_txn();

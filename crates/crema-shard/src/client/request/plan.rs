@@ -61,7 +61,7 @@ impl Request {
     /// A linearizable request of this connection.
     pub fn of(self, conn: ConnId, token: Token, room: u32, deadline: MonoTime) -> ClientRequest {
         let Request { target, ops, load } = self;
-        // Even a cross-shard read needs the log of its coordinator. Only `apply` executes runs.
+        // Even a cross-shard read needs the log of its coordinator. A run needs a log, too, unless it is a validated read.
         let write =
             load.write || load.run_commands > 0 && load.to.is_some() || load.to == Some(Destination::CrossShard);
         ClientRequest {
@@ -322,7 +322,7 @@ impl<'v> Routing<'v> {
         };
         let (slot, spans) = match self.place_of(command, op) {
             Place::Shard(slot) => (slot, false),
-            Place::Widened(slot) if self.spans_runs() => (slot, true),
+            Place::Widened(slot) if self.runs_span_shards() => (slot, true),
             Place::Widened(_) | Place::CrossShard(_) => return None,
         };
         let shard = self.view.shard_of(slot).filter(|_| self.allows_runs() && !row.has(BLOCKING))?;
@@ -344,7 +344,7 @@ impl<'v> Routing<'v> {
 
     /// Whether the next batchable command joins a run whatever its shard, also if it is a read.
     #[inline]
-    pub fn spans_runs(&self) -> bool {
+    pub fn runs_span_shards(&self) -> bool {
         self.pipeline.widens && self.allows_cross_shard() && self.view.cluster_version >= SPANNING_RUN_VERSION
     }
 

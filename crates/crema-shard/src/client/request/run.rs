@@ -83,7 +83,7 @@ impl RunBuilder {
         }
     }
 
-    /// Afterwards it has no command. `is_alone`: whether its connection has no open request.
+    /// Afterwards it has no command. `is_alone`: whether its connection has no open request, and no run follows.
     #[inline]
     pub(super) fn finish(&mut self, is_alone: bool) -> Option<(Planned, Arrival)> {
         let (RunCommand { slot, growth, has_messages, proto, call, link, .. }, arrival @ Arrival { load, .. }) =
@@ -94,7 +94,7 @@ impl RunBuilder {
         self.ops.clear();
         self.later.clear();
         self.reads_in_a_row = 0;
-        // No session keeps the order of a validated read, so it would wait for open requests.
+        // No session keeps the order of a validated read, so it would wait for earlier requests, and later ones for it.
         let (target, load) = match is_alone && load.spans_shards() && validated_read::takes_run(load, &ops) {
             true => (Target::ValidatedRead, Load { to: None, ..load }),
             false => (Target::Slot(slot), load),

@@ -158,6 +158,12 @@ impl Sequencer {
         self.run.finish(self.open == 0)
     }
 
+    /// The same, for a run that the next command does not [fit](Self::fits_run).
+    #[inline]
+    pub fn take_followed_run(&mut self) -> Option<(Planned, Arrival)> {
+        self.run.finish(false)
+    }
+
     /// Whether a read for this destination may follow a write of the connection through the log.
     #[inline]
     pub fn follows_write(&self, to: Option<Destination>, epoch: Epoch) -> bool {

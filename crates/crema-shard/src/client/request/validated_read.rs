@@ -8,6 +8,7 @@
 //!
 //! The second round begins after the last answer of the first. If no version has changed, all values were current then.
 //! The transaction returns only the values that differ from those of the last try, so the log carries few of them.
+//! A run has no second try, and its coordinator returns all values.
 
 use super::load::Load;
 use bytes::Bytes;

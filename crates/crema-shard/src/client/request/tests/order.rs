@@ -161,3 +161,13 @@ fn a_read_waits_for_widened_reads_of_two_epochs() {
     order.open(widened, Epoch(2));
     assert_eq!(delays(&order, "get a"), [true; 3]);
 }
+
+#[test]
+fn no_read_overtakes_a_validated_one() {
+    let of_run = Load { widened_from: Some(ShardId(2)), to: None, ..load("get a") };
+    for validated in [of_run, Load { is_cross_shard: true, ..load("mget a b") }] {
+        let mut order = Order::default();
+        order.open(validated, EPOCH);
+        assert_eq!(delays(&order, "get a"), [true; 3]);
+    }
+}
