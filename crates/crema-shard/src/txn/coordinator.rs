@@ -14,7 +14,7 @@
 use super::Shards;
 use super::counts::TxnCounts;
 use super::decision::leads_transaction;
-use super::group_commit::GroupCommit;
+use super::group_commit::{Answered, GroupCommit};
 use super::offers::{self, OfferSteps};
 use super::remote_steps::{base_at, will_reach};
 use crate::input::JobId;
@@ -69,7 +69,7 @@ struct Attempt {
     job: TxnId,
     batch: Batch,
     /// The requests of its decision, if their clients can all join the next one.
-    grouped: usize,
+    grouped: Answered,
     phase: Phase,
     /// The shard at which it has or wants the global lock.
     global_lock_at: Option<ShardId>,
@@ -354,7 +354,7 @@ impl Coordinator {
         Some(Box::new(Attempt {
             job,
             batch,
-            grouped: 0,
+            grouped: Answered::default(),
             phase,
             global_lock_at,
             alone,
@@ -467,8 +467,10 @@ impl Coordinator {
                 debug_assert!(result.requests > 0 && attempt.global_lock_at.is_none(), "`prepare` has seen to that");
                 let is_whole =
                     result.requests == batch.writes && batch.is_of_cross_shard_session() && attempt.rank.is_some();
-                attempt.grouped = if is_whole { batch.writes } else { 0 };
                 let cross_shard = result.cross_shard.take().unwrap_or_default();
+                if is_whole {
+                    attempt.grouped = Answered { requests: batch.writes, commands: cross_shard.answered };
+                }
                 let is_proposed = node.lead(self.shard, |participant, leader, group, out| {
                     participant.decide(leader, group, job, (batch, result), now, out)
                 });
