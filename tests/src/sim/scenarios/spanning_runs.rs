@@ -90,9 +90,9 @@ fn a_full_shard_refuses_single_commands() {
             stored += replies.matches("+OK").count();
         }
         assert_eq!(s.reply_to(NodeId(1), "dbsize"), format!(":{}", stored + 1));
-        println!("{stored} values are stored");
+        assert!(stored >= 20, "only {stored} values are stored");
         // Shards share the memory of their node, which has room for 40 values.
-        (20..=40).contains(&stored)
+        stored <= 40
     });
 }
 
