@@ -20,7 +20,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 pub(crate) const NODES: u64 = 3;
-/// A load at one address for this time moves all leaders there.
+/// A load at one address for this time moves all leaders, and merges their shards.
 const SETTLING: Duration = Duration::from_secs(20);
 const WARM_UP: Duration = Duration::from_millis(500);
 /// Leaders can move during a phase. Then cluster clients get redirects, and NATS may lose requests. The phase is

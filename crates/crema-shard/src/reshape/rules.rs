@@ -315,14 +315,13 @@ impl<'a> Seen<'a> {
         (self.has_lasting_cross_shard && self.is_far_from_full()).then(|| self.smallest_pair(|_, _| true)).flatten()
     }
 
-    /// What has split for its size or its load, or for an operator, stays apart. So does a shard for each voter, because
-    /// fewer gain less than a tenth.
+    /// What has split for its size or its load, or for an operator, stays apart.
     fn merge_at_home(&self, are_together: impl Fn([ShardId; 2]) -> bool) -> Option<Change> {
         let allows = |pair: [ShardId; 2], _| {
             let origin = self.state.shard(pair[1]).and_then(|right| right.origin);
             origin.is_none_or(|origin| matches!(origin.reason, Reason::Nodes | Reason::Count)) && are_together(pair)
         };
-        (self.shards.len() > self.nodes.len() && self.is_far_from_full()).then(|| self.smallest_pair(allows)).flatten()
+        self.is_far_from_full().then(|| self.smallest_pair(allows)).flatten()
     }
 
     /// What an operator has split stays apart.

@@ -1,6 +1,7 @@
 //! Leaders move to the node at which their requests enter.
 
 use super::*;
+use crema_shard::shape::Reason;
 
 fn three_shards(has_rules: bool) -> Scenario {
     Scenario::with_shards(Options { shards: 3, has_rules, ..Options::default() }, |_| {})
@@ -24,20 +25,14 @@ fn leaders(s: &Scenario) -> Vec<Option<NodeId>> {
 }
 
 #[test]
-fn one_address_gets_all_leaders_and_none_moves_twice() {
+fn one_address_gets_all_leaders_and_then_one_shard_that_stays() {
     let mut s = three_shards(true);
-    s.run(5_000);
-    let moved = Vec::from_iter(s.world.shards().into_iter().filter(|shard| s.world.leader(*shard) != Some(NodeId(2))));
     write_at(&mut s, &[2], 20);
-    assert_eq!((leaders(&s), moved.len()), (vec![Some(NodeId(2)); 3], 2));
-    let terms = |s: &Scenario| {
-        let host = s.world.host(NodeId(2)).unwrap();
-        Vec::from_iter(moved.iter().map(|shard| host.replicas().get(*shard).unwrap().leadership().term))
-    };
-    let before = terms(&s);
+    assert_eq!((leaders(&s), s.world.newest_view().unwrap().shape.reason), (vec![Some(NodeId(2))], Reason::Home));
+    let term = s.replica(NodeId(2)).unwrap().leadership().term;
     write_at(&mut s, &[3], 8);
     s.run(30_000);
-    assert_eq!(terms(&s), before);
+    assert_eq!((leaders(&s), s.replica(NodeId(2)).unwrap().leadership().term), (vec![Some(NodeId(2))], term));
 }
 
 #[test]

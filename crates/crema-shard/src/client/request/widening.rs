@@ -1,13 +1,13 @@
 //! Decides when a connection sends its requests as cross-shard ones, so that they need not wait for each other. See
 //! `docs/design/pipelines.md`.
 //!
-//! A cross-shard transaction keeps the order of all its requests for the price of about two waits. But it pauses its
+//! A cross-shard transaction keeps the order of all its requests for the price of about three waits. But it pauses its
 //! shards. So only a connection that waits often uses it.
 
 /// A request that must wait adds this, and any other command subtracts 1.
-const WAIT: u32 = 16;
+const WAIT: u32 = 8;
 /// The first request of each pipeline subtracts this.
-const PIPELINE: u32 = 2 * WAIT;
+const PIPELINE: u32 = 3 * WAIT;
 const THRESHOLD: u32 = 6 * WAIT;
 const MOST: u32 = 16 * WAIT;
 

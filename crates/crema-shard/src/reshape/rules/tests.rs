@@ -252,18 +252,13 @@ fn with_homes() -> Cluster {
 }
 
 #[test]
-fn shards_whose_requests_enter_at_one_node_are_led_there_and_merge_down_to_one_for_each_voter() {
-    for (shards, merges) in [(3, 0), (6, 3)] {
-        let mut cluster = Cluster::new(3, shards);
-        cluster.state.cluster_version = RUN_VERSION;
-        assert_eq!(cluster.run(12, only_at(2, plain())), 3);
-        let moves = cluster.moves;
-        assert_eq!((cluster.run(5_000, only_at(2, plain())), cluster.run(5_000, |_| Load::default())), (3, 3));
-        assert_eq!((cluster.reasons(), cluster.moves), (vec![Reason::Home; merges], moves));
-        assert!(cluster.state.live().all(|(_, placed)| placed.replicas[0].node == NodeId(2)));
-        cluster.run(100, |_| plain());
-        assert!(cluster.rules.homes.nodes().is_empty(), "the requests enter everywhere again");
-    }
+fn shards_whose_requests_enter_at_one_node_are_led_there_and_merge() {
+    let mut cluster = with_homes();
+    assert_eq!(cluster.run(12, only_at(2, plain())), 1);
+    assert_eq!((cluster.reasons(), cluster.moves), (vec![Reason::Home; 2], 2));
+    assert_eq!((cluster.run(5_000, only_at(2, plain())), cluster.run(5_000, |_| Load::default())), (1, 1));
+    assert_eq!((cluster.state.replicas(ShardId(0))[0].node, cluster.moves), (NodeId(2), 2));
+    assert_eq!(cluster.run(100, |_| plain()), 3, "the requests enter everywhere again");
 }
 
 #[test]
@@ -284,7 +279,7 @@ fn clients_that_change_their_node_do_not_make_leaders_flap() {
         for turn in 0..3_600 / period {
             cluster.run(period, only_at(1 + turn % 2, plain()));
         }
-        assert!(cluster.moves <= 3 * 6 && cluster.changes.is_empty(), "{}: {:?}", cluster.moves, cluster.changes);
+        assert!(cluster.moves <= 3 * 6 && cluster.changes.len() <= 2, "{}: {:?}", cluster.moves, cluster.changes);
     }
 }
 
@@ -292,7 +287,7 @@ fn clients_that_change_their_node_do_not_make_leaders_flap() {
 fn the_home_follows_clients_that_have_moved_for_good() {
     let mut cluster = with_homes();
     cluster.run(700, only_at(2, plain()));
-    assert_eq!((cluster.run(6, only_at(3, plain())), cluster.state.replicas(ShardId(0))[0].node), (3, NodeId(3)));
+    assert_eq!((cluster.run(6, only_at(3, plain())), cluster.state.replicas(ShardId(0))[0].node), (1, NodeId(3)));
 }
 
 #[test]
@@ -303,7 +298,7 @@ fn a_new_leader_of_the_meta_group_keeps_a_home_only_if_requests_confirm_it() {
         cluster.rules = Rules::default();
         let now = Now { mono: MonoTime::default().after(Duration::from_secs(60)), wall: WallTime(START + 60_000) };
         cluster.rules.homes.adopt(&cluster.state, now);
-        assert_eq!(Vec::from_iter(cluster.rules.homes.nodes().values()), [&NodeId(2); 2]);
+        assert_eq!(Vec::from_iter(cluster.rules.homes.nodes().values()), [&NodeId(2)]);
         cluster.run(700, only_at(2, load));
         assert_eq!(!cluster.rules.homes.nodes().is_empty(), stays);
     }
