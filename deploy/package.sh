@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Builds the packages of this commit: an archive, the crates and, where dpkg-dev is installed, a Debian package.
+# Builds the packages of this commit: an archive, the crates and, where their tools are installed, a Debian package and a wheel.
 # Usage: deploy/package.sh [DIR]     DIR is target/dist by default.
 # CREMA_BIN names a program to pack instead of a build with the profile dist. tests/install/run.sh tests the result.
 set -euo pipefail
@@ -106,6 +106,11 @@ if command -v dpkg-shlibdeps >/dev/null; then
   debian_package
 else
   echo "There is no Debian package, because dpkg-dev is not installed." >&2
+fi
+if python3 -c 'import ensurepip' 2>/dev/null; then
+  deploy/python/wheel.sh "$work/crema" "$work/out"
+else
+  echo "There is no wheel, because Python with venv is not installed." >&2
 fi
 (cd "$work/out" && shasum -a 256 crema* >SHA256SUMS)
 # The patterns in docs/installing.md must match the files of one build.

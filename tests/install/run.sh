@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Installs Crema into a temporary directory. Each installed program must serve SET and GET through a killed leader.
 # Usage: tests/install/run.sh DIR WAY... [-- FLAGS OF CARGO INSTALL]
-# DIR has the packages of deploy/package.sh. The ways are archive, debian, crates and git.
+# DIR has the packages of deploy/package.sh. The ways are archive, debian, wheel, crates and git.
 # Needs redis-cli and jq. CREMA_PORT is the first of 50 ports for the cluster.
 set -euo pipefail
 
@@ -48,12 +48,17 @@ install_from() {
     expect_files "${shared[@]}" etc/crema/crema.toml
     grep -q '^ExecStart=/usr/bin/crema ' usr/lib/systemd/system/crema.service || fail "the unit starts another program"
     ;;
+  wheel)
+    cp "$(package .whl)" .
+    python3 -m venv usr
+    usr/bin/pip install --quiet --disable-pip-version-check ./*.whl
+    ;;
   crates)
     tar -xzf "$(package crates.tar.gz)" --strip-components=1
     cargo install --quiet --locked --root usr --path crema-node "${cargo_flags[@]}"
     ;;
   git) cargo install --quiet --locked --root usr --git "file://$root" crema-node "${cargo_flags[@]}" ;;
-  *) fail "unknown way $1: use archive, debian, crates or git" ;;
+  *) fail "unknown way $1: use archive, debian, wheel, crates or git" ;;
   esac
 }
 
@@ -73,6 +78,7 @@ serve_through_a_killed_leader() {
     sleep 0.1
   done
   expect 1 OK SET greeting hello
+  first_set=$((SECONDS - began))
   leader=$(usr/bin/crema where greeting --json --http-addr 127.0.0.1:$((port + 40)) | jq -e .leader)
   kill -9 "$(awk -v node="$leader" '$1 == node { print $NF }' cluster.log)"
   other=$((leader % 3 + 1))
@@ -82,14 +88,21 @@ serve_through_a_killed_leader() {
   stop
 }
 
+test_module() {
+  usr/bin/pip install --quiet --disable-pip-version-check --requirement "$root/tests/install/requirements.txt"
+  usr/bin/python -B -m pytest --quiet -p no:cacheprovider "$root/tests/install/test_wheel.py"
+}
+
 (cd "$dist" && shasum -a 256 --check --quiet SHA256SUMS)
 commit=$(git -C "$root" rev-parse HEAD)
 for way in "${ways[@]}"; do
   mkdir "$work/$way"
   cd "$work/$way"
+  began=$SECONDS
   install_from "$way"
   version=$(usr/bin/crema --version)
   [[ $version == *"commit ${commit:0:10},"* ]] || fail "$way: '$version' is not of the commit $commit"
   serve_through_a_killed_leader
-  echo "ok: $way: $version"
+  [ "$way" != wheel ] || test_module
+  echo "ok: $way: $version, $first_set s to the first SET"
 done
