@@ -73,11 +73,11 @@ class Node:
 
     def run(self, *arguments: str) -> str:
         """Runs a command of `crema` at this node, such as `run("status", "--json")`, and returns its output."""
-        environment = program.environment() | {"CREMA_CONFIG": str(self._config)}
+        end_of_flags = [*arguments, "--"].index("--")
         try:
             done = subprocess.run(
-                [program.path(), *arguments],
-                env=environment,
+                [program.path(), *arguments[:end_of_flags], f"--config={self._config}", *arguments[end_of_flags:]],
+                env=program.environment(),
                 stdin=subprocess.DEVNULL,
                 capture_output=True,
                 encoding="utf-8",
