@@ -40,10 +40,17 @@ pub(super) struct AgeOrder {
     held_bytes: usize,
 }
 
-#[derive(Default)]
 struct Held {
+    /// The writes wait for the openings that were late at this time. Those stand before them in the leader's queue anyway.
+    cutoff: MonoTime,
     until: MonoTime,
     writes: Vec<(Ticket, Request)>,
+}
+
+impl Held {
+    fn until(until: MonoTime) -> Held {
+        Held { cutoff: until, until, writes: Vec::new() }
+    }
 }
 
 fn received_at(request: &Request) -> Option<WallTime> {
@@ -63,8 +70,12 @@ impl AgeOrder {
         self.has_client_left |= now < self.reads_backlog_until;
     }
 
-    pub(super) fn began_to_lead(&mut self, shard: ShardId, now: MonoTime) {
-        self.new_leaders.insert(shard, now);
+    /// A deposed leader may never answer its openings.
+    pub(super) fn leadership_changed(&mut self, shard: ShardId, leads: bool, now: MonoTime) {
+        match leads {
+            true => _ = self.new_leaders.insert(shard, now),
+            false => self.openings.retain(|(of, _), _| *of != shard),
+        }
     }
 
     pub(super) fn tick(&mut self, now: MonoTime) {
@@ -92,7 +103,7 @@ impl AgeOrder {
             () => return Some(request),
         };
         self.held_bytes += size_of::<(Ticket, Request)>() + request.size();
-        self.held.entry(shard).or_insert(Held { until, writes: Vec::new() }).writes.push((ticket, request));
+        self.held.entry(shard).or_insert(Held::until(until)).writes.push((ticket, request));
         None
     }
 
@@ -110,7 +121,10 @@ impl AgeOrder {
         };
         self.openings.remove(&(shard, ticket.origin));
         if now.since(since) >= SORT_AFTER {
-            self.held.entry(shard).or_default().until = now.after(GATHERING);
+            let held = self.held.entry(shard).or_insert(Held::until(now));
+            if held.cutoff.since(since) >= SORT_AFTER {
+                held.until = now.after(GATHERING);
+            }
         }
     }
 
@@ -118,7 +132,7 @@ impl AgeOrder {
     pub(super) fn next_due(&self) -> Option<MonoTime> {
         self.held
             .iter()
-            .filter(|(shard, held)| !self.awaits_session(**shard, held.until))
+            .filter(|(shard, held)| !self.awaits_session(**shard, held.cutoff))
             .map(|(_, held)| held.until)
             .min()
     }
@@ -130,7 +144,7 @@ impl AgeOrder {
             return Vec::new();
         }
         let is_due = |(shard, held): &(&ShardId, &Held)| {
-            self.held_bytes > MAX_HELD_BYTES || held.until <= now && !self.awaits_session(**shard, held.until)
+            self.held_bytes > MAX_HELD_BYTES || held.until <= now && !self.awaits_session(**shard, held.cutoff)
         };
         let shards = Vec::from_iter(self.held.iter().filter(is_due).map(|(shard, _)| *shard));
         let (mut latest, mut writes) = (BTreeMap::new(), Vec::new());
@@ -144,5 +158,50 @@ impl AgeOrder {
         }
         writes.sort_by_key(|(since, ..)| *since);
         writes.into_iter().map(|(_, ticket, request)| (ticket, request)).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crema_core::{Process, Seq, SessionId, SessionTag};
+
+    const SHARD: ShardId = ShardId(1);
+
+    fn at(ms: u64) -> Now {
+        Now { mono: MonoTime(ms * 1_000_000), wall: WallTime(ms) }
+    }
+
+    fn ticket(node: u64) -> Ticket {
+        Ticket { origin: NodeId(node), process: Process::default(), id: 1 }
+    }
+
+    fn passes(order: &mut AgeOrder, node: u64, body: RequestBody, ms: u64) -> bool {
+        order.pass(ticket(node), Request { shard: SHARD, id: 1, body, splits: 0 }, at(ms)).is_some()
+    }
+
+    fn with_a_write_behind_an_opening() -> AgeOrder {
+        let (mut order, tag) = (AgeOrder::default(), SessionTag { session: SessionId(1), seq: Seq(1), low: Seq(0) });
+        assert!(passes(&mut order, 2, RequestBody::OpenSession, 100));
+        assert!(!passes(&mut order, 1, RequestBody::Write { tag, ops: "".into(), since: Some(WallTime(130)) }, 130));
+        assert!(order.release(NodeId(1), at(135).mono).is_empty());
+        order
+    }
+
+    #[test]
+    fn a_write_waits_for_no_opening_that_came_after_it() {
+        let mut order = with_a_write_behind_an_opening();
+        [3, 4].into_iter().for_each(|node| assert!(passes(&mut order, node, RequestBody::OpenSession, 140)));
+        order.answered(SHARD, ticket(2), at(200).mono);
+        order.answered(SHARD, ticket(3), at(205).mono);
+        assert_eq!(order.next_due(), Some(at(210).mono));
+        assert_eq!(order.release(NodeId(1), at(210).mono).len(), 1);
+    }
+
+    #[test]
+    fn a_deposed_leader_holds_no_write() {
+        let mut order = with_a_write_behind_an_opening();
+        order.leadership_changed(SHARD, false, at(140).mono);
+        assert_eq!(order.release(NodeId(1), at(140).mono).len(), 1);
     }
 }

@@ -131,9 +131,7 @@ impl Host {
 
     pub(super) fn leadership_changed(&mut self, shard: ShardId, now: Now) {
         if self.cx.learn_own_role(shard) {
-            if self.cx.leads(shard) {
-                self.age_order.began_to_lead(shard, now.mono);
-            }
+            self.age_order.leadership_changed(shard, self.cx.leads(shard), now.mono);
             self.clients.route_changed(&mut self.cx, shard);
         }
     }
