@@ -49,7 +49,7 @@ impl Channels {
 
     /// Returns whether the client may subscribe now.
     pub(super) fn admit_subscriber<'a>(&mut self, conn: ConnId, new: impl Iterator<Item = &'a [u8]>, now: Now) -> bool {
-        self.new_subscribers.admit(conn, new, self.lag(now.mono), now)
+        self.new_subscribers.admit(conn, new, self.lag(now.mono), now.mono)
     }
 
     pub(super) fn holds_subscribers(&mut self, now: MonoTime) -> bool {
@@ -91,10 +91,17 @@ impl Channels {
         let reply = match NodeRequest::decode(request) {
             Ok(NodeRequest::Offer(offer @ Offer { kind: Kind::Pattern, .. })) => {
                 pubsub.report_loss(None, &mut cx.out.deliveries);
-                self.inbox.offer(ticket, (offer, request), 0, now)
+                self.inbox.offer(ticket, (offer, request), 0, now.mono, now)
             }
             Ok(NodeRequest::Offer(offer)) => {
-                self.inbox.offer(ticket, (offer, request), pubsub.subscribers(offer.kind, offer.channel), now)
+                let open_until = self.silence.lags_since(ticket.origin, now.mono).unwrap_or(now.mono);
+                self.inbox.offer(
+                    ticket,
+                    (offer, request),
+                    pubsub.subscribers(offer.kind, offer.channel),
+                    open_until,
+                    now,
+                )
             }
             Ok(NodeRequest::Stamp { last, stamp }) => self.inbox.stamp(ticket, last, stamp, now.mono),
             _ => return false,
@@ -111,8 +118,7 @@ impl Channels {
     pub(super) fn deliver(&mut self, cx: &mut Context, pubsub: &PubSub, now: Now) {
         while cx.out.deliveries.len() < MAX_DELIVERIES_PER_POLL {
             let Some(due) = self.inbox.next(|shard| cx.leaders.claim(shard).term, now.mono) else { return };
-            let Ok(NodeRequest::Offer(Offer { kind, channel, payload, sent, .. })) = NodeRequest::decode(&due.request)
-            else {
+            let Ok(NodeRequest::Offer(Offer { kind, channel, payload, .. })) = NodeRequest::decode(&due.request) else {
                 continue;
             };
             let (mut subscribers, first) = (0, cx.out.deliveries.len());
@@ -120,8 +126,8 @@ impl Channels {
                 true => pubsub.report_loss(Some((kind, channel)), &mut cx.out.deliveries),
                 false => subscribers = pubsub.deliver(kind, channel, payload, &mut cx.out.deliveries),
             }
-            if self.new_subscribers.catches_up() || self.silence.lag(|node| node == due.sender, now.mono) != Lag::None {
-                self.new_subscribers.disconnect_newer(sent, &mut cx.out.deliveries[first..]);
+            if self.new_subscribers.catches_up() || self.silence.lags_since(due.sender, now.mono).is_some() {
+                self.new_subscribers.disconnect_newer(due.open_until, &mut cx.out.deliveries[first..]);
             }
             self.inbox
                 .delivered(&due, subscribers)

@@ -61,6 +61,8 @@ struct Waiting {
     state: State,
     /// When it arrived.
     subscribers: usize,
+    /// See [`Due::open_until`].
+    open_until: MonoTime,
     /// The request that its delivery answers.
     confirms: Option<Ticket>,
 }
@@ -90,6 +92,8 @@ pub(crate) struct Due {
     /// Its subscribers must miss it: it is lost, or later messages of its channel may have been delivered.
     pub(crate) is_missed: bool,
     pub(crate) sender: NodeId,
+    /// By this node's clock: its arrival, or the start of the lag in which it has arrived.
+    pub(crate) open_until: MonoTime,
     /// The subscribers that the sender knows of. `None` for a message without a stamp.
     reported: Option<usize>,
     confirms: Option<Ticket>,
@@ -133,6 +137,7 @@ impl Inbox {
         ticket: Ticket,
         (offer, request): (Offer<'_>, &Bytes),
         subscribers: usize,
+        open_until: MonoTime,
         now: Now,
     ) -> Option<Reply> {
         if let Some((shard, term)) = offer.leader {
@@ -153,7 +158,14 @@ impl Inbox {
             }
         };
         let (number, confirms) = (queue.last_number, reply.is_none().then_some(ticket));
-        queue.messages.push_back(Waiting { number, request: request.clone(), state, subscribers, confirms });
+        queue.messages.push_back(Waiting {
+            number,
+            request: request.clone(),
+            state,
+            subscribers,
+            open_until,
+            confirms,
+        });
         reply
     }
 
@@ -184,7 +196,7 @@ impl Inbox {
             State::Stamped { stamp, not_before } => Some(((stamp, *node), not_before <= now)),
         };
         let (place, _) = self.senders.iter().filter_map(first).min().filter(|(_, is_ready)| *is_ready)?;
-        let Waiting { request, state, subscribers, confirms, .. } =
+        let Waiting { request, state, subscribers, open_until, confirms, .. } =
             self.senders.get_mut(&place.1)?.messages.pop_front()?;
         let Ok(NodeRequest::Offer(Offer { leader, channel, is_lost, .. })) = NodeRequest::decode(&request) else {
             return None;
@@ -198,7 +210,7 @@ impl Inbox {
             *last = place.max(*last);
         }
         let reported = matches!(state, State::Stamped { .. }).then_some(subscribers);
-        Some(Due { request, is_missed: is_late || is_lost, sender: place.1, reported, confirms })
+        Some(Due { request, is_missed: is_late || is_lost, sender: place.1, open_until, reported, confirms })
     }
 
     /// Call this with the number of those that have got the message. Returns the reply that is due now.

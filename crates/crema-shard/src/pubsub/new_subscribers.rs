@@ -3,13 +3,13 @@
 //!
 //! ```text
 //!   SUBSCRIBE --the node catches up--> waits --caught up--> subscribed
-//!            \--a sender is silent, or it takes too long--> early: an older message disconnects it
+//!            \--a sender is silent, or it takes too long--> early: a message that may be older disconnects it
 //! ```
 
 use crate::effect::{Content, Delivery};
 use crate::input::ConnId;
 use crate::message::Kind;
-use crema_core::{MonoTime, Now, WallTime};
+use crema_core::MonoTime;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use xxhash_rust::xxh3::xxh3_64;
@@ -17,7 +17,7 @@ use xxhash_rust::xxh3::xxh3_64;
 /// An overloaded node may never catch up.
 const LONGEST_WAIT: Duration = Duration::from_secs(1);
 /// No link keeps a message for so long.
-const KEPT_MS: u64 = 60_000;
+const KEPT_FOR: Duration = Duration::from_secs(60);
 /// With so many new names, any message of a sender that lags disconnects the client.
 const MAX_NAMES: usize = 256;
 
@@ -36,7 +36,7 @@ pub(crate) enum Lag {
 pub(crate) struct NewSubscribers {
     catches_up_since: Option<MonoTime>,
     /// The hashes of their new channels and patterns, each with its time.
-    early: BTreeMap<ConnId, BTreeMap<u64, WallTime>>,
+    early: BTreeMap<ConnId, BTreeMap<u64, MonoTime>>,
 }
 
 impl NewSubscribers {
@@ -59,24 +59,26 @@ impl NewSubscribers {
         conn: ConnId,
         names: impl Iterator<Item = &'a [u8]>,
         lag: Lag,
-        now: Now,
+        now: MonoTime,
     ) -> bool {
-        let must_wait = self.follow(lag, now.mono);
+        let must_wait = self.follow(lag, now);
         if !must_wait && lag != Lag::None {
             let early = self.early.entry(conn).or_default();
-            early.retain(|_, at| now.wall.0.saturating_sub(at.0) < KEPT_MS);
-            early.extend(names.take(MAX_NAMES - early.len()).map(|name| (xxh3_64(name), now.wall)));
+            early.retain(|_, at| now.since(*at) < KEPT_FOR);
+            early.extend(names.take(MAX_NAMES - early.len()).map(|name| (xxh3_64(name), now)));
         }
         !must_wait
     }
 
-    /// Takes the deliveries of a message whose sender lags. Leaving one out would lose it if a clock is wrong.
-    pub(crate) fn disconnect_newer(&self, sent: WallTime, deliveries: &mut [Delivery]) {
+    /// Takes the deliveries of a message whose sender lags. It was not acknowledged before `open_until`. It may
+    /// have been sent much later, so no subscriber may just skip it.
+    pub(crate) fn disconnect_newer(&self, open_until: MonoTime, deliveries: &mut [Delivery]) {
         for delivery in deliveries {
             let Content::Message(message) = &delivery.content else { continue };
             let name = if message.kind == Kind::Pattern { &message.pattern } else { &message.channel };
-            let is_newer =
-                |early: &BTreeMap<u64, WallTime>| early.len() == MAX_NAMES || early.get(&xxh3_64(name)) > Some(&sent);
+            let is_newer = |early: &BTreeMap<u64, MonoTime>| {
+                early.len() == MAX_NAMES || early.get(&xxh3_64(name)) >= Some(&open_until)
+            };
             if self.early.get(&delivery.conn).is_some_and(is_newer) {
                 delivery.content = Content::Missed;
             }
@@ -96,18 +98,18 @@ mod tests {
     #[test]
     fn a_client_that_cannot_wait_is_disconnected_only_by_older_messages_of_its_new_channels() {
         let (mut new, conn, news) = (NewSubscribers::default(), ConnId(1), || [&b"news"[..]].into_iter());
-        let at = |ms| Now { mono: MonoTime(ms * 1_000_000), wall: WallTime(ms) };
-        let misses = |new: &NewSubscribers, channel: &'static str, sent| {
+        let at = |ms| MonoTime(ms * 1_000_000);
+        let misses = |new: &NewSubscribers, channel: &'static str, open_until| {
             let (pattern, payload, memory) = Default::default();
             let message = Message { kind: Kind::Channel, pattern, channel: channel.into(), payload, memory };
             let mut deliveries = [Delivery { conn, content: Content::Message(message.into()) }];
-            new.disconnect_newer(WallTime(sent), &mut deliveries);
+            new.disconnect_newer(at(open_until), &mut deliveries);
             matches!(deliveries[0].content, Content::Missed)
         };
         assert!(!new.admit(conn, news(), Lag::CatchesUp, at(100)) && !misses(&new, "news", 50));
         assert!(new.admit(conn, news(), Lag::CatchesUp, at(1_100)));
-        assert!(misses(&new, "news", 1_099) && !misses(&new, "news", 1_100) && !misses(&new, "sport", 50));
-        assert!(!new.follow(Lag::None, at(1_200).mono) && !misses(&new, "news", 50));
+        assert!(misses(&new, "news", 1_100) && !misses(&new, "news", 1_101) && !misses(&new, "sport", 50));
+        assert!(!new.follow(Lag::None, at(1_200)) && !misses(&new, "news", 50));
         assert!(new.admit(conn, news(), Lag::Unknown, at(1_300)) && misses(&new, "news", 1_299));
     }
 }

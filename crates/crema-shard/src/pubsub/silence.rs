@@ -35,6 +35,8 @@ struct Doubt {
     state: State,
     /// When that has begun.
     since: MonoTime,
+    /// When the doubt has begun.
+    began: MonoTime,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -48,7 +50,7 @@ enum State {
 impl Silence {
     /// The process reports that it goes on without this node. As after a silence, its end is a gap for a while.
     pub(crate) fn lags_behind(&mut self, node: NodeId, process: Process, now: MonoTime) {
-        let doubt = self.doubts.entry(node).or_insert(Doubt { process, state: State::Back, since: now });
+        let doubt = self.doubts.entry(node).or_insert(Doubt { process, state: State::Back, since: now, began: now });
         if doubt.process == process {
             (doubt.state, doubt.since) = (State::Back, now);
         }
@@ -67,15 +69,23 @@ impl Silence {
         self.doubts.iter().filter(|(node, _)| is_sender(**node)).map(|(_, doubt)| lag(doubt)).max().unwrap_or_default()
     }
 
+    /// Since when this node lags behind the sender, if it does.
+    pub(crate) fn lags_since(&self, sender: NodeId, now: MonoTime) -> Option<MonoTime> {
+        let lags = self.lag(|node| node == sender, now) != Lag::None;
+        lags.then(|| self.doubts.get(&sender).map_or(self.ticked_at, |doubt| doubt.began))
+    }
+
     /// Takes the other nodes. Returns whether the subscribers may have missed messages.
     pub(crate) fn tick(&mut self, nodes: &[Receiver], now: MonoTime) -> bool {
         let find = |node| nodes.iter().find(|other| other.node == node);
-        let has_paused = now.since(std::mem::replace(&mut self.ticked_at, now)) >= PAUSE;
+        let last_tick = std::mem::replace(&mut self.ticked_at, now);
+        let has_paused = now.since(last_tick) >= PAUSE;
         let live = nodes.iter().filter(|other| other.answers).filter_map(|other| Some((other.node, other.process?)));
         for (node, process) in std::mem::replace(&mut self.heard, live.collect()) {
             // A live process that is known to have ended has waited for this node until then.
             if has_paused || find(node).is_some_and(|other| other.process == Some(process) && !other.answers) {
-                self.doubts.insert(node, Doubt { process, state: State::Silent, since: now });
+                let began = self.doubts.get(&node).map_or(last_tick, |doubt| doubt.began);
+                self.doubts.insert(node, Doubt { process, state: State::Silent, since: now, began });
             }
         }
         let mut has_gap = false;

@@ -297,6 +297,21 @@ fn a_new_subscriber_gets_no_message_that_was_acknowledged_before() {
     });
 }
 
+#[test]
+fn a_sender_whose_clock_is_ahead_reaches_no_new_subscriber_with_an_old_message() {
+    let [sender, receiver] = [NodeId(1), NodeId(2)];
+    let mut s = Scenario::new();
+    s.world.jump_wall(sender, 3_600_000);
+    let (old, conn) = (subscribe(&mut s, receiver, "news"), s.world.connect());
+    s.run(500);
+    s.world.conditions.lags.insert((sender, receiver), 2_500 * MS);
+    let asked = publish(&mut s, sender, conn, "one");
+    assert!(replied(&s.answer(asked, 2_000)));
+    let new = subscribe(&mut s, receiver, "news");
+    s.run(4_000);
+    assert_eq!([old, new].map(|conn| received(&mut s, conn)), [["one"], [MISSED]]);
+}
+
 fn list_channels(s: &mut Scenario, node: NodeId) -> Reply {
     let conn = s.world.connect();
     let token = s.world.pubsub(node, conn, &NodeRequest::List { kind: Kind::Channel, pattern: None }, PATIENCE);
