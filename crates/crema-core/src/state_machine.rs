@@ -205,7 +205,8 @@ impl StateMachine {
         let is_frozen = self.prepared().is_some() && !planted(Mutant::EvictWhilePrepared);
         self.begin_entry(index, if is_frozen { self.log_time } else { entry.stamp });
         if self.extras.offers.has_accepted() && !is_frozen && !is_part_of_transaction(&entry.body) {
-            let garbage = self.extras.offers.end_transaction(self.table.table());
+            let garbage =
+                self.extras.offers.end_transaction(self.table.table(), |id| self.extras.in_doubt.needs_offer(id));
             self.table.discard(garbage);
         }
         let result = &mut current.result;

@@ -149,12 +149,7 @@ impl Part for Commits {
             (Item::Inherited(shard, job), _) if self.inherited.len() < MAX_INHERITED => {
                 self.inherited.insert((shard, job));
             }
-            (Item::Effects(piece), Some(Prepared { effects, .. })) if effects.len() < MAX_UPLOAD_BYTES => {
-                // It has no other owner, so this copies nothing.
-                let mut all = Vec::from(std::mem::take(effects));
-                all.extend_from_slice(piece);
-                *effects = all.into();
-            }
+            (Item::Effects(piece), Some(Prepared { effects, .. })) => append_piece(effects, piece)?,
             (Item::Decided(shard, job), _) if self.decided.len() < SLOT_COUNT.into() => {
                 self.decided.insert(shard, job);
             }
@@ -163,4 +158,14 @@ impl Part for Commits {
         }
         item.is_empty().then_some(())
     }
+}
+
+/// Restores effects from a snapshot. `None` if they are too large.
+pub(super) fn append_piece(effects: &mut Bytes, piece: &[u8]) -> Option<()> {
+    (effects.len() < MAX_UPLOAD_BYTES).then(|| {
+        // It has no other owner, so this copies nothing.
+        let mut all = Vec::from(std::mem::take(effects));
+        all.extend_from_slice(piece);
+        *effects = all.into();
+    })
 }

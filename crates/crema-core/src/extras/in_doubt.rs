@@ -1,9 +1,10 @@
 //! The prepared transactions that lock only their keys, because their coordinator is down. See `docs/design/in-doubt.md`.
 
-use super::commits::TxnId;
+use super::commits::{TxnId, append_piece};
+use super::offers::LogPlace;
 use super::part::{ItemKind, Part, Saved};
 use crate::time::LogTime;
-use crate::wire::{put, take};
+use crate::wire::{self, put, take};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -22,7 +23,13 @@ const MAX_IN_DOUBT: usize = 64;
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Doubt {
     pub(crate) job: TxnId,
+    /// A snapshot has them in pieces.
+    #[serde(skip)]
     pub(crate) effects: Bytes,
+    /// Whether a worker must apply them.
+    pub(crate) is_long: bool,
+    /// The offers of other shards that they may name.
+    pub(crate) accepted: Vec<LogPlace>,
     pub(crate) log_time: LogTime,
     pub(crate) wall_offset: i64,
     pub(crate) last_token: u64,
@@ -34,7 +41,15 @@ pub(crate) struct Doubt {
     pub(crate) read: BTreeSet<u64>,
 }
 
-/// Those of one shard, each with its digest.
+/// A part of a snapshot.
+#[derive(Serialize, Deserialize)]
+enum Item<'a, D> {
+    Doubt(D),
+    /// The next piece of the last one's effects.
+    Effects(#[serde(serialize_with = "wire::bytes")] &'a [u8]),
+}
+
+/// Those of one shard, each with its digest without the effects.
 #[derive(Clone, Debug, Default)]
 pub struct InDoubt(Vec<(Arc<Doubt>, u64)>);
 
@@ -71,9 +86,16 @@ impl InDoubt {
         self.0.push((Arc::new(doubt), xxhash_rust::xxh3::xxh3_64(&bytes)));
     }
 
-    pub(crate) fn remove(&mut self, job: TxnId) -> Option<Arc<Doubt>> {
-        let position = self.jobs().position(|other| other == job)?;
-        Some(self.0.remove(position).0)
+    pub(crate) fn needs_offer(&self, id: LogPlace) -> bool {
+        self.iter().any(|doubt| doubt.accepted.contains(&id))
+    }
+
+    pub(crate) fn get(&self, job: TxnId) -> Option<Arc<Doubt>> {
+        self.0.iter().map(|(doubt, _)| doubt).find(|doubt| doubt.job == job).cloned()
+    }
+
+    pub(crate) fn remove(&mut self, job: TxnId) {
+        self.0.retain(|(doubt, _)| doubt.job != job);
     }
 
     fn iter(&self) -> impl Iterator<Item = &Doubt> {
@@ -87,11 +109,14 @@ impl Part for InDoubt {
     const KINDS: &[ItemKind] = &[ITEM];
 
     fn added_digest(&self) -> u64 {
-        self.0.iter().fold(0, |all, (_, digest)| all ^ digest)
+        self.0.iter().fold(0, |all, (doubt, digest)| all ^ digest.wrapping_add(wire::digest_of(&doubt.effects)))
     }
 
     fn save(&self, to: &mut Saved) {
-        self.iter().for_each(|doubt| to.push(ITEM, doubt));
+        for doubt in self.iter() {
+            to.push(ITEM, &Item::Doubt(doubt));
+            to.push_pieces(ITEM, &Item::<Doubt>::Effects(&[]), &doubt.effects);
+        }
     }
 
     fn snapshot_version(&self) -> u8 {
@@ -100,8 +125,11 @@ impl Part for InDoubt {
 
     fn load_item(&mut self, _: u8, item: &Bytes) -> Option<()> {
         let mut item = &item[..];
-        let doubt = take(&mut item).ok()?;
-        (item.is_empty() && self.has_room()).then(|| self.add(doubt))
+        match take(&mut item).ok()? {
+            Item::Doubt(doubt) => self.has_room().then(|| self.add(doubt))?,
+            Item::Effects(piece) => append_piece(&mut Arc::get_mut(&mut self.0.last_mut()?.0)?.effects, piece)?,
+        }
+        item.is_empty().then_some(())
     }
 
     fn for_write_set(&self) -> Self {

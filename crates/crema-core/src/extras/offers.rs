@@ -111,6 +111,10 @@ impl Offers {
         self.accepted.get(&id)
     }
 
+    pub(crate) fn all_accepted(&self) -> impl Iterator<Item = LogPlace> {
+        self.accepted.keys().copied()
+    }
+
     /// How many further values it can offer or accept.
     pub fn room(&self) -> usize {
         MAX_OFFERS.saturating_sub(self.offered.len() + self.accepted.len())
@@ -141,12 +145,13 @@ impl Offers {
         Vec::new()
     }
 
-    /// A transaction has applied its effects, or never will.
-    pub(crate) fn end_transaction(&mut self, table: &Table) -> Vec<Garbage> {
+    /// A transaction has applied its effects, or never will. Those in doubt keep the values that they need.
+    pub(crate) fn end_transaction(&mut self, table: &Table, is_needed: impl Fn(LogPlace) -> bool) -> Vec<Garbage> {
         for Offered { offer, tree, has_left } in self.offered.values_mut() {
             *has_left |= offer.tree_in(table).is_none_or(|present| present.digest() != tree.digest());
         }
-        std::mem::take(&mut self.accepted).values().filter_map(Tree::garbage).collect()
+        let unused = Vec::from_iter(self.all_accepted().filter(|id| !is_needed(*id)));
+        unused.iter().filter_map(|id| self.accepted.remove(id)?.garbage()).collect()
     }
 
     pub(crate) fn garbage(&self) -> impl Iterator<Item = Garbage> {

@@ -27,6 +27,8 @@ const MAX_HELD_BYTES: usize = 64 * 1024 * 1024;
 const MAX_LEASES: usize = 1024;
 /// See [`Waiters::orphan`].
 const NO_PROCESS: u64 = u64::MAX;
+/// Neither a client nor an orphan has it.
+pub(crate) const UNUSED_ID: WaiterId = WaiterId { process: NO_PROCESS, number: u64::MAX };
 /// Least time between two tries of a node's waiters for idle entries.
 const CLAIM_PERIOD_MS: u64 = 250;
 /// Accounted bytes of a place in a queue, without its key.

@@ -122,6 +122,10 @@ impl Watches {
         })
     }
 
+    pub(crate) fn hashes_of(&self, id: WatchId) -> &[u64] {
+        self.by_id.get(&id).map_or(&[], |watch| &watch.hashes)
+    }
+
     pub(crate) fn remove(&mut self, id: WatchId) {
         let Some(watch) = self.by_id.contains_key(&id).then(|| Arc::make_mut(&mut self.by_id).remove(&id)).flatten()
         else {

@@ -15,9 +15,10 @@ use crate::extras::script_clock::ScriptClock;
 use crate::extras::session::Forecast;
 use crate::ids::ShardId;
 use crate::limits::MemoryLimits;
+use crate::operation::Effects;
 use crate::operation::Op;
 use crate::operation::change_feed::SetAuthor;
-use crate::operation::key_locks::{KeyLocks, MAX_READ_BYTES};
+use crate::operation::key_locks::{KeyLocks, MAX_READ_BYTES, MAX_WRITTEN_KEYS};
 use crate::slot::{Slot, SlotRange};
 use crate::store::key_hash;
 use crate::time::{LogTime, MonoTime};
@@ -203,7 +204,10 @@ impl Member {
     }
 
     /// Lets its effects say which keys they depend on, if that is all.
-    pub(super) fn add_key_locks(&mut self) {
+    pub(super) fn add_key_locks(&mut self, is_long: bool) {
+        self.read.take_if(|_| {
+            is_long && Effects(&self.effects).iter().flat_map(|op| op.keys()).nth(MAX_WRITTEN_KEYS).is_some()
+        });
         let growth = (self.used() + self.blind_bytes).saturating_sub(self.locked.used);
         if let (Some(read), Ok(growth)) = (&self.read, growth.try_into()) {
             self.effects = KeyLocks { slot: Slot(self.locked.range.start), growth, read }.before(&self.effects);

@@ -230,15 +230,17 @@ fn attempt(start: TxnStart, requests: &[JobRequest], mut runner: Runner<'_>, fir
         // The copies below can use its memory.
         (member.used_elsewhere, member.write_set) = (member.used(), None);
     }
-    let may_narrow = write_set.version.at_least(KEY_LOCK_VERSION) && result.offers.is_empty();
+    let may_narrow = write_set.version.at_least(KEY_LOCK_VERSION);
     for (number, member) in members.all.iter_mut().enumerate() {
         let prepares = number != OWN_SHARD
             && member.is_used
             && !(member.effects.is_empty() && planted(Mutant::ReaderReleasedEarly));
-        if write_set.is_long(member.work, member.effects.len()) {
+        let is_long = write_set.is_long(member.work, member.effects.len());
+        if prepares && may_narrow {
+            member.add_key_locks(is_long);
+        }
+        if is_long {
             member.effects = Long::wrap_effects(&member.effects, Slot(member.locked.range.start));
-        } else if prepares && may_narrow {
-            member.add_key_locks();
         }
         if prepares {
             result.shares.push(Share { shard: member.shard, effects: std::mem::take(&mut member.effects).into() });

@@ -36,24 +36,20 @@ impl<'a> Effects<'a> {
 
     /// The state must be that with which the write set began.
     pub(crate) fn apply(self, state: &mut State<'_>) {
-        Effects::apply_all(self.iter(), state);
-    }
-
-    pub(crate) fn apply_all(ops: impl Iterator<Item = Op<'a>>, state: &mut State<'_>) {
-        let (mut ops, mut group) = (ops.peekable(), Vec::new());
+        let (mut ops, mut group) = (self.iter().peekable(), Vec::new());
         while ops.peek().is_some() {
             group.extend(ops.by_ref().take(TOUCHED_AT_ONCE));
             state.store.reader().touch(group.iter().filter_map(Op::key));
-            group.drain(..).for_each(|op| repeat(op, state));
+            group.drain(..).for_each(|op| Effects::apply_one(op, state));
         }
     }
-}
 
-fn repeat(op: Op<'_>, state: &mut State<'_>) {
-    // The job has checked the memory of each request.
-    (state.limits, state.events) = (MemoryLimits::default(), op.events());
-    // The job has seen this result already. The memory limit may have fallen since.
-    let mut budget = Budget::for_effects(state.extras.version);
-    let _ = op.execute(state, &mut budget);
-    crate::mutant::between_keys();
+    pub(crate) fn apply_one(op: Op<'_>, state: &mut State<'_>) {
+        // The job has checked the memory of each request.
+        (state.limits, state.events) = (MemoryLimits::default(), op.events());
+        // The job has seen this result already. The memory limit may have fallen since.
+        let mut budget = Budget::for_effects(state.extras.version);
+        let _ = op.execute(state, &mut budget);
+        crate::mutant::between_keys();
+    }
 }

@@ -15,6 +15,8 @@ use serde::{Deserialize, Serialize};
 const KEY_LOCKS_CODE: u8 = 85;
 /// Of [`KeyLocks::read`].
 pub(crate) const MAX_READ_BYTES: usize = PLAIN_OPS * size_of::<u64>();
+/// `Narrow` lists the keys of the effects on the core thread.
+pub(crate) const MAX_WRITTEN_KEYS: usize = 4 * PLAIN_OPS;
 
 /// The first effect of a transaction that depends only on keys. It changes nothing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -62,8 +64,8 @@ impl Op<'_> {
     #[inline]
     pub(crate) fn needs_only_its_keys(&self) -> bool {
         match self.scope() {
-            Scope::Key(_) | Scope::Keys(_) => !self.depends_on_waiters() && !self.has_undeclared_keys(),
-            _ => matches!(self, Op::UseTime(_)),
+            Scope::Key(_) | Scope::Keys(_) => !self.has_undeclared_keys(),
+            _ => matches!(self, Op::UseTime(_) | Op::IfUnchanged(_) | Op::AndUnchanged(_) | Op::Unwatch(_)),
         }
     }
 }

@@ -92,8 +92,14 @@ impl StateMachine {
                 return Ok(None);
             }
             (Step::Finish(job, has_committed), None) => {
-                in_doubt::finish(self, current, *job, *has_committed);
-                return Ok(None);
+                let Some(doubt) = self.extras.in_doubt.get(*job) else { return Ok(None) };
+                let committed = has_committed.then_some(doubt);
+                return self.together(true, |m| {
+                    match committed.and_then(|doubt| in_doubt::commit(m, current.index, doubt)) {
+                        None => m.end_step(current, step, stamp).map(|()| None),
+                        worker => Ok(worker),
+                    }
+                });
             }
             (Step::Prepare(..) | Step::Finish(..), Some(_)) => return Ok(None),
         };
@@ -141,9 +147,10 @@ impl StateMachine {
     pub(super) fn end_step(&mut self, current: &mut Current, step: Step<'_>, stamp: LogTime) -> Result<(), CodecError> {
         match step {
             Step::Decide(decision) => self.record_decision(current, decision)?,
+            Step::Finish(job, _) if self.prepared().is_none() => self.extras.in_doubt.remove(job),
             _ => self.extras.commits.prepared = None,
         }
-        let garbage = self.extras.offers.end_transaction(self.table.table());
+        let garbage = self.extras.offers.end_transaction(self.table.table(), |id| self.extras.in_doubt.needs_offer(id));
         self.table.discard(garbage);
         self.begin_entry(current.index, stamp);
         let state = &mut self.state(current.index, self.time(), Events::default());

@@ -1,52 +1,69 @@
 //! Narrows the lock of a prepared transaction to its keys, and finishes it later. See `docs/design/in-doubt.md`.
 
 use super::StateMachine;
-use super::long::Current;
+use super::long::{Wait, change_on_worker};
 use crate::extras::changes::Events;
 use crate::extras::commits::TxnId;
 use crate::extras::in_doubt::Doubt;
+use crate::extras::waiters::UNUSED_ID;
+use crate::ids::LogIndex;
 use crate::mutant::{Mutant, planted};
-use crate::operation::blocking::serving;
+use crate::operation::blocking::{Block, Take};
 use crate::operation::expiry::EntryTime;
 use crate::operation::key_locks::KeyLocks;
+use crate::operation::large::Long;
+use crate::operation::state::State;
+use crate::operation::watch::AndUnchanged;
 use crate::operation::{Effects, Op};
+use crate::slot::SlotRange;
 use crate::version::KEY_LOCK_VERSION;
+use bytes::Bytes;
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 /// Whether `Narrow` would let the shard go on.
 pub fn can_narrow(machine: &StateMachine, job: TxnId) -> bool {
     key_locks(machine, job).is_some()
 }
 
-/// The locks and the effects of the prepared transaction, if it is this one and can be narrowed.
-fn key_locks(machine: &StateMachine, job: TxnId) -> Option<(KeyLocks<'_>, &[u8])> {
+/// The locks and the effects of the prepared transaction, if it is this one and can be narrowed. Also whether they are long.
+fn key_locks(machine: &StateMachine, job: TxnId) -> Option<(KeyLocks<'_>, Bytes, bool)> {
     let prepared = machine.extras.commits.prepared.as_ref().filter(|prepared| prepared.job == job)?;
-    let (locks, effects) = KeyLocks::of_effects(&prepared.effects);
+    let long = Long::of_effects(&prepared.effects);
+    let (locks, effects) = KeyLocks::of_effects(long.map_or(&prepared.effects, Long::writes));
     Some((
         locks.filter(|_| machine.extras.in_doubt.has_room() && machine.version().at_least(KEY_LOCK_VERSION))?,
-        effects,
+        prepared.effects.slice_ref(effects),
+        long.is_some(),
     ))
 }
 
 /// Log time has stood still since `Prepare`.
 pub(super) fn narrow(machine: &mut StateMachine, job: TxnId) {
-    let Some((locks, effects)) = key_locks(machine, job) else { return };
+    let Some((locks, effects, is_long)) = key_locks(machine, job) else { return };
     let (mut written, mut script_clock) = (BTreeSet::new(), machine.extras.script_clock);
-    for op in Effects(effects).iter() {
+    let mut read = BTreeSet::from_iter(locks.read_hashes());
+    for op in Effects(&effects).iter() {
         written.extend(op.keys().map(|key| machine.table().hash(key.db, key.bytes)));
-        if let Op::UseTime(used) = op {
-            script_clock = used.time;
+        match op {
+            Op::UseTime(used) => script_clock = used.time,
+            Op::IfUnchanged(watch) | Op::AndUnchanged(AndUnchanged(watch)) => {
+                read.extend(machine.extras.watches.hashes_of(watch.id))
+            }
+            _ => {}
         }
     }
     let doubt = Doubt {
         job,
-        effects: effects.to_vec().into(),
+        effects,
+        is_long,
+        accepted: machine.extras.offers.all_accepted().collect(),
         log_time: machine.log_time,
         wall_offset: machine.wall_offset,
         last_token: machine.extras.last_token,
         reserved_bytes: locks.growth.into(),
         written,
-        read: locks.read_hashes().collect(),
+        read,
     };
     // It may have committed.
     let extras = &mut machine.extras;
@@ -55,24 +72,35 @@ pub(super) fn narrow(machine: &mut StateMachine, job: TxnId) {
     extras.in_doubt.add(doubt);
 }
 
-/// Does nothing unless the transaction is in doubt.
-pub(super) fn finish(machine: &mut StateMachine, current: &mut Current, job: TxnId, has_committed: bool) {
-    let Some(doubt) = machine.extras.in_doubt.remove(job) else { return };
-    machine.together(true, |m| {
-        if has_committed {
-            // The effects must do what their replies have said.
-            let then = EntryTime::new(doubt.log_time, doubt.wall_offset);
-            let time = if planted(Mutant::DoubtEndsAtNewTime) { m.time() } else { then };
-            let (last_token, script_clock) = (m.extras.last_token, m.extras.script_clock);
-            m.extras.last_token = doubt.last_token;
-            // A later transaction may lock these keys, too, because they have refused one of its requests.
-            let others = std::mem::take(&mut m.extras.in_doubt);
-            // A recovery may have given slots to another shard.
-            let own = Vec::from_iter(Effects(&doubt.effects).iter().filter(|op| op.belongs_to(m.table())));
-            Effects::apply_all(own.into_iter(), &mut m.state(current.index, time, Events::default()));
-            m.extras.in_doubt = others;
-            (m.extras.last_token, m.extras.script_clock) = (last_token.max(m.extras.last_token), script_clock);
+/// Applies the effects of a committed transaction in doubt, or gives them to a worker. `end_step` then unlocks its keys.
+pub(super) fn commit(machine: &mut StateMachine, index: LogIndex, doubt: Arc<Doubt>) -> Option<Wait> {
+    let range = machine.table().range();
+    if doubt.is_long {
+        return Some(change_on_worker(machine, index, doubt.effects.len(), move |state| apply(&doubt, range, state)));
+    }
+    apply(&doubt, range, &mut machine.state(index, machine.time(), Events::default()));
+    None
+}
+
+/// The effects must do what their replies have said.
+fn apply(doubt: &Doubt, range: SlotRange, state: &mut State<'_>) {
+    if !planted(Mutant::DoubtEndsAtNewTime) {
+        state.time = EntryTime::new(doubt.log_time, doubt.wall_offset);
+    }
+    let last_token = std::mem::replace(&mut state.extras.last_token, doubt.last_token);
+    // A later transaction may lock these keys, too, because they have refused one of its requests.
+    let (all, script_clock) = (std::mem::take(&mut state.extras.in_doubt), state.extras.script_clock);
+    // A recovery may have given slots to another shard.
+    for op in Effects(&doubt.effects).iter().filter(|op| op.keys().all(|key| range.contains(key.slot))) {
+        match op {
+            // Its client has found no reply, so the pop must go back.
+            Op::Take(Take(block)) => {
+                Effects::apply_one(Take(Block { id: UNUSED_ID, ..block }).into(), state);
+                state.extras.waiters.orphan(UNUSED_ID, state.position, doubt.log_time);
+            }
+            op => Effects::apply_one(op, state),
         }
-        serving::serve(&mut m.state(current.index, m.time(), Events::default()), &mut current.serving, true);
-    });
+    }
+    let extras = &mut *state.extras;
+    (extras.in_doubt, extras.last_token, extras.script_clock) = (all, last_token.max(extras.last_token), script_clock);
 }

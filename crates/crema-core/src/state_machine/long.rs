@@ -236,14 +236,7 @@ impl StateMachine {
         let may_give_back_much = ended.is_some() && serving::may_give_back_much(self.waiters());
         let is_long = may_give_back_much && self.version().allows_large()
             || self.together(true, |m| serve(&mut m.state(index, m.time(), Events::default()), true));
-        let Base { table, mut extras, time, limits, position } = is_long.then(|| self.base_for_worker(index))?;
-        let run = move || {
-            let mut overlay = Overlay::new(table, Access::Logged);
-            serve(&mut State::new(Writer::Overlay(&mut overlay), &mut extras, time, limits, position), false);
-            let executed = Executed::new(Ok(Reply::Ok), None).with_changes(overlay, extras);
-            Ran { source: Source::Block(Bytes::new()), executed: Some(executed) }
-        };
-        Some(Wait::Running(None, Task::new(run)))
+        is_long.then(|| change_on_worker(self, index, 0, move |state| _ = serve(state, false)))
     }
 
     /// Gives a request to a worker.
@@ -352,6 +345,23 @@ impl Executed {
         (self.portions, self.extras) = (overlay.into_portions(portion_bytes()), Some(extras));
         self
     }
+}
+
+/// Lets a worker make all changes of an entry without a client. It needs about so many `bytes`.
+pub(super) fn change_on_worker(
+    machine: &StateMachine,
+    index: LogIndex,
+    bytes: usize,
+    change: impl FnOnce(&mut State<'_>) + Send + 'static,
+) -> Wait {
+    let Base { table, mut extras, time, limits, position } = machine.base_for_worker(index);
+    let run = move || {
+        let mut overlay = Overlay::new(table, Access::Logged);
+        change(&mut State::new(Writer::Overlay(&mut overlay), &mut extras, time, limits, position));
+        let executed = Executed::new(Ok(Reply::Ok), None).with_changes(overlay, extras);
+        Ran { source: Source::Block(Bytes::new()), executed: Some(executed) }
+    };
+    Wait::Running(None, Task::needing(bytes as u64, run))
 }
 
 fn portion_bytes() -> usize {

@@ -105,6 +105,7 @@ const CLEAR: SetExpire = SetExpire::Clear;
 
 mod commands;
 mod events;
+mod in_doubt;
 mod jobs;
 mod large;
 mod limits;

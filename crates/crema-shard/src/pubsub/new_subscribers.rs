@@ -98,7 +98,7 @@ mod tests {
     #[test]
     fn a_client_that_cannot_wait_is_disconnected_only_by_older_messages_of_its_new_channels() {
         let (mut new, conn, news) = (NewSubscribers::default(), ConnId(1), || [&b"news"[..]].into_iter());
-        let at = |ms| MonoTime(ms * 1_000_000);
+        let at = |ms: u64| MonoTime(ms * 1_000_000);
         let misses = |new: &NewSubscribers, channel: &'static str, open_until| {
             let (pattern, payload, memory) = Default::default();
             let message = Message { kind: Kind::Channel, pattern, channel: channel.into(), payload, memory };

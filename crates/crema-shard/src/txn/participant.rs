@@ -169,7 +169,8 @@ impl Participant {
             TxnStep::Keep(id) => return self.releases.keep(group, id, now.mono),
             TxnStep::Pass(offer) => {
                 // A release of no offer serves as the empty entry.
-                if !offers::has_passed(group, &offer) {
+                let is_in_doubt = group.data().is_some_and(|data| data.in_doubt().jobs().any(|job| job == offer.job));
+                if !offers::has_passed(group, &offer) && !is_in_doubt {
                     self.enqueue(leader, LockRequest::for_entry(LockOwner::Release, now.mono));
                 }
                 None

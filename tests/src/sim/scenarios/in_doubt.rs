@@ -3,6 +3,7 @@
 use super::cross_shard::four_shards;
 use super::merge_mutants::finds;
 use super::*;
+use crema_core::limits::{RequestLimits, set_request_limits};
 use crema_core::mutant::Mutant;
 use crema_core::{Slot, StateMachine};
 use crema_shard::group::Machine;
@@ -121,6 +122,36 @@ fn a_second_transaction_in_doubt_does_not_stop_the_effects_of_the_first() {
     s.world.isolate(second);
     s.run(4_000);
     assert_eq!(s.reply_to(node, "get a"), "$1 1");
+}
+
+#[test]
+fn long_effects_lock_only_their_keys() {
+    set_request_limits(RequestLimits { chunk_bytes: 256, ..RequestLimits::REAL });
+    let (mut s, node) = in_doubt("set a old px 2000", &format!("set b 1; persist a; append a {}", "x".repeat(5_000)));
+    assert!(s.reply_to(node, "strlen a").starts_with(LOCKED));
+    assert_eq!(s.reply_to(node, "incr {a}free"), ":1");
+    heal(&mut s);
+    assert_eq!(s.reply_to(node, "strlen a; incr {a}free"), "*2 :5003 :2");
+}
+
+#[test]
+fn a_blocking_pop_in_doubt_locks_only_its_key_and_goes_back() {
+    let mut s = four_shards(4, 1);
+    let (coordinator, node) = (s.leader(), s.world.leader(PARTICIPANT).unwrap());
+    assert_eq!(s.reply_to(node, "rpush a one two"), ":2");
+    let pop = s.begin(coordinator, "blpop b a 0");
+    s.wait(1_000, "the Prepare", |world| has_state(world, node, PARTICIPANT, |data| data.prepared().is_some()));
+    s.world.blocks.push(Block { from: Some(coordinator), to: Some(node), kind: None });
+    s.run(50);
+    s.world.isolate(coordinator);
+    s.world.blocks.clear();
+    s.run(3_500);
+    assert!(s.reply_to(node, "llen a").starts_with(LOCKED));
+    assert_eq!(s.reply_to(node, "incr {a}free"), ":1");
+    heal(&mut s);
+    assert!(s.text_of(pop).starts_with("-UNKNOWN"));
+    s.run(8_000);
+    assert_eq!(s.reply_to(node, "lrange a 0 -1"), "*2 $3 one $3 two");
 }
 
 #[test]
