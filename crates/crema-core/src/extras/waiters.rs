@@ -247,7 +247,7 @@ impl Waiters {
 
     /// Returns the start of the lease, if there is one.
     pub(crate) fn renew(&mut self, process: u64, now: LogTime) -> Option<Position> {
-        let lease = self.leases.get_mut(&process)?;
+        let lease = self.leases.get_mut(&process).filter(|_| process != NO_PROCESS)?;
         let (before, since) = (lease.until, lease.since);
         lease.until = LogTime(now.0.saturating_add(LEASE_MS));
         if self.claiming > 0 && before.0 / CLAIM_PERIOD_MS != lease.until.0 / CLAIM_PERIOD_MS {
@@ -386,7 +386,11 @@ impl Waiters {
         }
         let mut in_order = Vec::from_iter(other.by_id.iter());
         in_order.sort_by_key(|(_, stored)| stored.order);
-        in_order.into_iter().for_each(|(id, stored)| self.put(*id, stored.waiter.clone()));
+        for (id, stored) in in_order {
+            // The numbers of orphans are unique only in their shard.
+            let number = if id.process == NO_PROCESS { self.last_order } else { id.number };
+            self.put(WaiterId { number, ..*id }, stored.waiter.clone());
+        }
         other.ready.iter().for_each(|Ready { db, key, .. }| self.changed(*db, key));
     }
 
@@ -500,7 +504,9 @@ impl Part for Waiters {
             Item::Ready(Ready { db, key, tried: None }) if db < DATABASES => self.mark_ready(db, key),
             Item::Ready(ready) if ready.db < DATABASES && self.ready.is_empty() => self.ready.push_back(ready),
             Item::Waiter(id, order, waiter)
-                if waiter.db < DATABASES && self.by_id.len() < MAX_WAITERS && self.leases.contains_key(&id.process) =>
+                if waiter.db < DATABASES
+                    && (self.by_id.len() < MAX_WAITERS || id.process == NO_PROCESS)
+                    && self.leases.contains_key(&id.process) =>
             {
                 self.put_at(id, order, waiter);
             }
@@ -526,4 +532,22 @@ pub(crate) enum Side {
     Right,
     /// It waits for keys on both sides. Its node goes on as for any command over several shards.
     Neither,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_merge_keeps_the_orphans_of_both_shards() {
+        let at = Position { epoch: crate::ids::Epoch(1), index: crate::ids::LogIndex(1) };
+        let [mut left, right] = ["left", "right"].map(|reply| {
+            let (mut all, stage) = (Waiters::default(), Stage::Held { has_waited: false, source_expiry: Some(0) });
+            all.put(UNUSED_ID, Waiter { db: 0, command: Bytes::new(), reply: Ok(reply.into()), stage });
+            all.orphan(UNUSED_ID, at, LogTime(1));
+            all
+        });
+        left.unite(right, at);
+        assert_eq!(left.held().count(), 2);
+    }
 }
