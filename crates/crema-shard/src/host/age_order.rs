@@ -41,10 +41,11 @@ pub(super) struct AgeOrder {
 }
 
 struct Held {
-    /// The writes wait for the openings that were late at this time. Those stand before them in the leader's queue anyway.
+    /// The first write waits for the openings that were late at this time. Those stand before it in the leader's queue anyway.
     cutoff: MonoTime,
     until: MonoTime,
-    writes: Vec<(Ticket, Request)>,
+    /// Each with its arrival.
+    writes: Vec<(MonoTime, Ticket, Request)>,
 }
 
 impl Held {
@@ -103,7 +104,7 @@ impl AgeOrder {
             () => return Some(request),
         };
         self.held_bytes += size_of::<(Ticket, Request)>() + request.size();
-        self.held.entry(shard).or_insert(Held::until(until)).writes.push((ticket, request));
+        self.held.entry(shard).or_insert(Held::until(until)).writes.push((now.mono, ticket, request));
         None
     }
 
@@ -137,6 +138,17 @@ impl AgeOrder {
             .min()
     }
 
+    /// Later writes stay, if they have found a further late opening.
+    fn take_due(&mut self, shard: ShardId) -> Vec<(MonoTime, Ticket, Request)> {
+        let mut writes = self.held.remove(&shard).map_or_else(Vec::new, |held| held.writes);
+        let first_waiting = writes.iter().position(|(arrival, ..)| self.awaits_session(shard, *arrival));
+        if let Some(first) = first_waiting.filter(|_| self.held_bytes <= MAX_HELD_BYTES) {
+            let rest = Held::until(writes[first].0);
+            self.held.insert(shard, Held { writes: writes.split_off(first), ..rest });
+        }
+        writes
+    }
+
     /// The writes that may go on, the oldest first. Those of one gateway and shard keep their order.
     #[inline]
     pub(super) fn release(&mut self, this: NodeId, now: MonoTime) -> Vec<(Ticket, Request)> {
@@ -148,8 +160,7 @@ impl AgeOrder {
         };
         let shards = Vec::from_iter(self.held.iter().filter(is_due).map(|(shard, _)| *shard));
         let (mut latest, mut writes) = (BTreeMap::new(), Vec::new());
-        for (ticket, request) in shards.iter().filter_map(|shard| self.held.remove(shard)).flat_map(|held| held.writes)
-        {
+        for (_, ticket, request) in Vec::from_iter(shards.into_iter().flat_map(|shard| self.take_due(shard))) {
             let since = received_at(&request).filter(|_| ticket.origin != this || !self.has_client_left);
             let latest = latest.entry((request.shard, ticket.origin)).or_default();
             *latest = since.max(*latest);
@@ -180,22 +191,29 @@ mod tests {
         order.pass(ticket(node), Request { shard: SHARD, id: 1, body, splits: 0 }, at(ms)).is_some()
     }
 
+    fn write(ms: u64) -> RequestBody {
+        let tag = SessionTag { session: SessionId(1), seq: Seq(1), low: Seq(0) };
+        RequestBody::Write { tag, ops: "".into(), since: Some(WallTime(ms)) }
+    }
+
     fn with_a_write_behind_an_opening() -> AgeOrder {
-        let (mut order, tag) = (AgeOrder::default(), SessionTag { session: SessionId(1), seq: Seq(1), low: Seq(0) });
-        assert!(passes(&mut order, 2, RequestBody::OpenSession, 100));
-        assert!(!passes(&mut order, 1, RequestBody::Write { tag, ops: "".into(), since: Some(WallTime(130)) }, 130));
+        let mut order = AgeOrder::default();
+        assert!(passes(&mut order, 2, RequestBody::OpenSession, 100) && !passes(&mut order, 1, write(130), 130));
         assert!(order.release(NodeId(1), at(135).mono).is_empty());
         order
     }
 
     #[test]
-    fn a_write_waits_for_no_opening_that_came_after_it() {
+    fn a_write_waits_only_for_the_openings_before_it() {
         let mut order = with_a_write_behind_an_opening();
         [3, 4].into_iter().for_each(|node| assert!(passes(&mut order, node, RequestBody::OpenSession, 140)));
+        assert!(!passes(&mut order, 1, write(190), 190));
         order.answered(SHARD, ticket(2), at(200).mono);
         order.answered(SHARD, ticket(3), at(205).mono);
         assert_eq!(order.next_due(), Some(at(210).mono));
         assert_eq!(order.release(NodeId(1), at(210).mono).len(), 1);
+        order.answered(SHARD, ticket(4), at(300).mono);
+        assert_eq!([305, 310].map(|ms| order.release(NodeId(1), at(ms).mono).len()), [0, 1]);
     }
 
     #[test]
