@@ -22,7 +22,7 @@ pub(crate) const OF_SENDER: u64 = 1 << 61;
 /// A node's next answer counts as lost after this time, or after the longer one if its link is busy.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 const BUSY_TIMEOUT: Duration = Duration::from_secs(5);
-/// A node learns that it lags after so long without an answer.
+/// A node learns that it lags after so long without an answer. Behind a busy link, it does when messages stop waiting for it.
 const LAGS_AFTER: Duration = Duration::from_millis(200);
 /// A receiver doubts a sender after so long without a frame.
 pub(crate) const SILENT_AFTER: Duration = Duration::from_millis(300);
@@ -80,6 +80,7 @@ struct Open {
 struct Stream {
     process: Process,
     answers: bool,
+    is_link_busy: bool,
     last_number: u64,
     unsent: VecDeque<(u64, Bytes)>,
     unsent_bytes: usize,
@@ -116,7 +117,8 @@ impl Stream {
 
     /// Returns since when the node lags.
     fn note_lag(&mut self, now: MonoTime) -> Option<MonoTime> {
-        let lags = self.unawaited.is_some() || self.silent_since.is_some_and(|since| now.since(since) >= LAGS_AFTER);
+        let lags = self.unawaited.is_some()
+            || !self.is_link_busy && self.silent_since.is_some_and(|since| now.since(since) >= LAGS_AFTER);
         self.lags_since = self.lags_since.or(Some(now)).filter(|_| lags);
         self.lags_since
     }
@@ -276,8 +278,9 @@ impl Sender {
         now: MonoTime,
     ) -> Vec<Publisher> {
         for node in Vec::from_iter(self.streams.keys().copied()) {
+            self.streams.entry(node).and_modify(|stream| stream.is_link_busy = is_busy(node));
             let (receiver, stream) = (nodes.iter().find(|receiver| receiver.node == node), &self.streams[&node]);
-            let timeout = if is_busy(node) { BUSY_TIMEOUT } else { ANSWER_TIMEOUT };
+            let timeout = if stream.is_link_busy { BUSY_TIMEOUT } else { ANSWER_TIMEOUT };
             if receiver.is_none() || stream.silent_since.is_some_and(|since| now.since(since) >= timeout) {
                 self.node_lost(node);
             }

@@ -304,9 +304,11 @@ fn a_sender_whose_clock_is_ahead_reaches_no_new_subscriber_with_an_old_message()
     s.world.jump_wall(sender, 3_600_000);
     let (old, conn) = (subscribe(&mut s, receiver, "news"), s.world.connect());
     s.run(500);
-    s.world.conditions.lags.insert((sender, receiver), 2_500 * MS);
+    s.world.conditions.lags.extend([sender, NodeId(3)].map(|from| ((from, receiver), 2_000 * MS)));
+    s.world.pause(receiver);
     let asked = publish(&mut s, sender, conn, "one");
     assert!(replied(&s.answer(asked, 2_000)));
+    s.world.resume(receiver);
     let new = subscribe(&mut s, receiver, "news");
     s.run(4_000);
     assert_eq!([old, new].map(|conn| received(&mut s, conn)), [["one"], [MISSED]]);
