@@ -178,6 +178,7 @@ fn each_command_finds_address_password_and_authority_in_the_file_of_a_node() {
         ("http", Use::Http),
     ];
     let addrs = String::from_iter(uses.map(|(name, purpose)| format!("{name}_addr = '{}'\n", block.addr(1, purpose))));
+    let addrs = format!("{addrs}sentinel_addr = '{}'\n", block.addr(2, Use::Redis));
     let settings =
         addrs + "cluster = 'shop'\nrequire_tls = true\nrequirepass_file = 'password'\ncluster_key_file = 'key'";
     for (name, text) in
@@ -200,6 +201,8 @@ fn each_command_finds_address_password_and_authority_in_the_file_of_a_node() {
         expect_exit(status, code, &err);
         assert!(out.contains(text) || err.contains(text), "{line}: {out}{err}");
     }
+    let (_, checks, _) = cluster::run("doctor", &scratch, &words("doctor")).unwrap();
+    assert!(checks.contains("holds 6 of its 6 ports"), "{checks}");
     std::fs::remove_file(scratch.path().join("c.toml")).unwrap();
     let (status, _, err) = cluster::run("absent", &scratch, &words("status")).unwrap();
     expect_exit(status, 2, &err);

@@ -521,6 +521,7 @@ mod tests {
             gossip_addr: Some("10.0.0.9:8002".to_owned()),
             redis_addr: None,
             redis_cluster_addr: None,
+            sentinel_addr: None,
             http_addr: None,
             version: None,
             commit: None,

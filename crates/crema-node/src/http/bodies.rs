@@ -18,6 +18,7 @@ pub struct GossipMember {
     pub gossip_addr: String,
     pub redis_addr: Option<String>,
     pub redis_cluster_addr: Option<String>,
+    pub sentinel_addr: Option<String>,
     pub http_addr: Option<String>,
     pub metadata: BTreeMap<String, String>,
 }
@@ -170,6 +171,8 @@ pub struct MemberBody {
     pub redis_addr: Option<String>,
     /// The address for Redis Cluster clients.
     pub redis_cluster_addr: Option<String>,
+    /// The address for clients of Sentinel.
+    pub sentinel_addr: Option<String>,
     /// The address of its HTTP API.
     pub http_addr: Option<String>,
     /// Of its program. Null without a recent report of the node.

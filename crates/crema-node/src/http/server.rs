@@ -314,6 +314,7 @@ pub(crate) mod tests {
             gossip_addr: format!("127.0.0.1:800{n}"),
             redis_addr: None,
             redis_cluster_addr: None,
+            sentinel_addr: None,
             http_addr: None,
             metadata: BTreeMap::from([("zone".to_owned(), format!("z{n}"))]),
         };

@@ -190,6 +190,7 @@ pub(crate) fn list_members(
             draining: route.is_some_and(|r| r.draining) || (this && draining),
             gossip_addr: known.map(|m| m.gossip_addr.clone()).or_else(|| facts.gossip_addr.clone().filter(|_| this)),
             redis_addr: known.and_then(|m| m.redis_addr.clone()).or_else(|| from_route(|a| &a.redis)),
+            sentinel_addr: known.and_then(|m| m.sentinel_addr.clone()),
             redis_cluster_addr: known
                 .and_then(|m| m.redis_cluster_addr.clone())
                 .or_else(|| from_route(|a| &a.redis_cluster)),

@@ -167,6 +167,7 @@ pub(crate) fn gossip_member(member: Member) -> GossipMember {
         gossip_addr: meta.gossip_addr.to_string(),
         redis_addr: meta.redis_addr,
         redis_cluster_addr: meta.redis_cluster_addr,
+        sentinel_addr: meta.sentinel_addr,
         http_addr: meta.http_addr,
         metadata: meta.metadata,
     }

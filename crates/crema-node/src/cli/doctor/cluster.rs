@@ -46,6 +46,7 @@ pub(super) fn addresses(member: &MemberBody) -> impl Iterator<Item = (&'static s
         ("raft", Some(&member.raft_addr)),
         ("redis", member.redis_addr.as_ref()),
         ("redis cluster", member.redis_cluster_addr.as_ref()),
+        ("sentinel", member.sentinel_addr.as_ref()),
         ("http", member.http_addr.as_ref()),
     ];
     all.into_iter().filter_map(|(name, addr)| Some((name, addr?)))
