@@ -126,6 +126,19 @@ async function showsValue(page, name, pattern) {
   await shows(page, "#value", pattern);
 }
 
+/** Opens a key by its name. Returns the first column of each page. */
+async function allPages(page, name) {
+  await searchKeys(page, { prefix: name });
+  await shows(page, "#value", new RegExp(name));
+  const [pages, next] = [[], page.getByRole("button", { name: "Next page", disabled: false })];
+  for (;;) {
+    pages.push(await page.locator("#value td:first-child").allTextContents());
+    if ((await next.count()) === 0) return pages;
+    await next.click();
+    await shows(page, "#value", new RegExp(`This is page ${pages.length + 1}\\.`));
+  }
+}
+
 async function testKeys(browser, page) {
   await send(nodes[1], [
     `CLIENT SETNAME ${HOSTILE_KEY}`,
@@ -161,11 +174,32 @@ async function testKeys(browser, page) {
     await showsValue(page, "shop:café", /6 bytes\.crème/);
     await showsValue(page, "shop:rank", /ann1\.5/);
     await showsValue(page, "shop:log", /1-1levelinfo/);
-    await showsValue(page, "shop:cart:2", /50,001 bytes\. This is a part/);
+    await showsValue(page, "shop:cart:2", /50,001 bytes\. This is page 1/);
     await page.locator("#prefixes").getByRole("button", { name: "shop:cart:" }).click();
     await shows(page, "#keys-note", /^2 keys with \d\d(\.\d)? KB/);
     await showsValue(page, "shop:cart:1", /onerror.*onerror/);
     assert.equal(await page.locator("main img").count(), 0);
+  });
+  await check("a key opens by its name, with its lines and its JSON", async () => {
+    await page.getByRole("link", { name: "Keys" }).click();
+    await send(nodes[1], ['SET v:lines "a\\r\\nb"', `SET v:json '{"id":12345678901234567890,"a":[],"b":["x,{"]}'`]);
+    assert.deepEqual(await allPages(page, "v:lines"), [["a\nb"]]);
+    const json = '{\n  "id": 12345678901234567890,\n  "a": [],\n  "b": [\n    "x,{"\n  ]\n}';
+    assert.deepEqual(await allPages(page, "v:json"), [[json]]);
+  });
+  await check("the pages of a value have all of it", async () => {
+    const names = Array.from({ length: 600 }, (_, i) => `${1000 + i}-0`);
+    const document = names.map((name) => ({ 日本語: name }));
+    const adds = ["RPUSH v:list N", "SADD v:set N", "HSET v:hash N v", "ZADD v:zset 1 N", "XADD v:stream N f v"];
+    const commands = adds.flatMap((add) => names.map((name) => add.replace("N", name)));
+    await send(nodes[1], [...commands, `SET v:long '${JSON.stringify(document)}'`]);
+    for (const add of adds) {
+      const pages = await allPages(page, add.split(" ")[1]);
+      assert.deepEqual([pages.length > 1, pages.flat().sort()], [true, names], add);
+    }
+    assert.equal((await allPages(page, "v:long")).join(""), JSON.stringify(document, null, 2));
+    await page.getByRole("button", { name: "Previous page" }).click();
+    await shows(page, "#value", /This is page 3\./);
   });
   await check("the clients of all nodes are listed, and events name their user", async () => {
     await page.getByRole("button", { name: "List clients" }).click();

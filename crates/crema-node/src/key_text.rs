@@ -9,11 +9,16 @@ fn is_hidden(c: char) -> bool {
         || matches!(c, '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{206f}')
 }
 
-/// Up to `most` bytes. UTF-8 stays as it is, and other bytes become `\xNN`.
-pub(crate) fn readable(bytes: &[u8], most: usize) -> String {
+/// The length of the first `most` bytes, without a character that is cut off.
+pub(crate) fn end_of_characters(bytes: &[u8], most: usize) -> usize {
     let is_inside_char = |end: &usize| bytes.get(*end).is_some_and(|byte| byte & 0xc0 == 0x80);
     let end = bytes.len().min(most);
-    let (end, mut text) = ((0..=end).rev().take(4).find(|end| !is_inside_char(end)).unwrap_or(end), String::new());
+    (0..=end).rev().take(4).find(|end| !is_inside_char(end)).unwrap_or(end)
+}
+
+/// Up to `most` bytes. UTF-8 stays as it is, and other bytes become `\xNN`.
+pub(crate) fn readable(bytes: &[u8], most: usize) -> String {
+    let (end, mut text) = (end_of_characters(bytes, most), String::new());
     let escape = |text: &mut String, bytes: &[u8]| bytes.iter().for_each(|byte| _ = write!(text, "\\x{byte:02x}"));
     for chunk in bytes[..end].utf8_chunks() {
         for (at, c) in chunk.valid().char_indices() {

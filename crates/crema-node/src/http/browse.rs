@@ -3,6 +3,7 @@
 pub(crate) mod clients;
 pub(crate) mod keys;
 mod query;
+pub(crate) mod value;
 
 use super::auth::Operator;
 use super::source::AdminSource;
@@ -37,7 +38,7 @@ impl Searches {
 pub(super) fn routes() -> Router<Arc<dyn AdminSource>> {
     Router::new()
         .route("/v1/keys", route(keys::search))
-        .route("/v1/keys/value", route(keys::value))
+        .route("/v1/keys/value", route(value::page))
         .route("/v1/keys/prefixes", route(keys::prefixes))
         .route("/v1/clients", route(clients::list))
 }

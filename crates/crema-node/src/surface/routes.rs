@@ -4,7 +4,7 @@ use super::fields::{accepted, returned};
 use super::pin::pin;
 use crate::http::auth::{Auth, LoginBody};
 use crate::http::bodies::*;
-use crate::http::browse::{clients, keys};
+use crate::http::browse::{clients, keys, value};
 use crate::http::handlers::router;
 use crate::http::log_level::{LOG_LEVEL, LogBody, LogLevel, LogRequestBody};
 use crate::http::reshape::*;
@@ -41,7 +41,7 @@ async fn routes_and_their_fields_only_grow() {
     let of_page = [
         ("keys", accepted::<keys::KeysBody>()),
         ("keys/prefixes", accepted::<keys::PrefixesBody>()),
-        ("keys/value", accepted::<keys::ValueBody>()),
+        ("keys/value", accepted::<value::ValueBody>()),
         ("clients", accepted::<clients::ClientsBody>()),
     ];
     lines.extend(

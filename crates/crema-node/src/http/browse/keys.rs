@@ -1,14 +1,13 @@
-//! `GET /v1/keys` and the paths below it. A request scans only for a moment, and returns the cursor for the next one.
+//! `GET /v1/keys` and `/v1/keys/prefixes`. A request scans only for a moment, and returns the cursor for the next one.
 
 use super::query::Query;
 use crate::byte_size::ByteSize;
 use crate::clock;
-use crate::import::client::{Client, Pipeline, Value, reply};
-use crate::import::input::Input;
+use crate::import::client::{Client, Pipeline, Value};
 use crate::key_text::readable;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-use std::io::{self, ErrorKind, Read};
+use std::io;
 use std::time::Duration;
 
 const SCAN_TIME: Duration = Duration::from_secs(1);
@@ -16,12 +15,9 @@ const SCAN_COUNT: &[u8] = b"200";
 /// A request ends with the page that reaches so many.
 const ENOUGH_KEYS: usize = 100;
 const ENOUGH_PREFIXES: usize = 2_000;
-const MAX_NAME_BYTES: usize = 1_024;
+pub(super) const MAX_NAME_BYTES: usize = 1_024;
 /// What is shown and searched of a string, and shown of an element.
-const MAX_TEXT_BYTES: usize = 4_096;
-const MAX_ELEMENTS: usize = 100;
-/// Of the reply with these elements.
-const MAX_REPLY_BYTES: u64 = 2 << 20;
+pub(super) const MAX_TEXT_BYTES: usize = 4_096;
 
 #[derive(Serialize, Deserialize)]
 pub(crate) struct KeysBody {
@@ -54,30 +50,20 @@ struct PrefixRow {
     bytes: i64,
 }
 
-#[derive(Serialize, Deserialize)]
-pub(crate) struct ValueBody {
-    r#type: String,
-    /// Bytes of a string, or elements.
-    length: i64,
-    /// The beginning of a string, or the parts of each element.
-    rows: Vec<Vec<String>>,
-    complete: bool,
-}
-
-fn select(client: &mut Client, query: &Query) -> io::Result<()> {
+pub(super) fn select(client: &mut Client, query: &Query) -> io::Result<()> {
     let db = query.get::<u8>("db")?.filter(|db| *db > 0);
     db.map_or(Ok(()), |db| client.call(&[b"SELECT", db.to_string().as_bytes()])?.checked().map(drop))
 }
 
-fn number(reply: &Value) -> Option<i64> {
+pub(super) fn number(reply: &Value) -> Option<i64> {
     if let Value::Int(number) = reply { Some(*number) } else { None }
 }
 
-fn text(reply: &Value) -> Option<&[u8]> {
+pub(super) fn text(reply: &Value) -> Option<&[u8]> {
     if let Value::Text(text) = reply { Some(text) } else { None }
 }
 
-fn pipeline(command: &str, keys: &[Vec<u8>]) -> Pipeline {
+pub(super) fn pipeline(command: &str, keys: &[Vec<u8>]) -> Pipeline {
     let mut all = Pipeline::default();
     for key in keys {
         all.push(&Vec::from_iter(
@@ -148,39 +134,4 @@ pub(super) fn prefixes(client: &mut Client, query: &Query) -> io::Result<Prefixe
     })?;
     let prefixes = sums.into_iter().map(|(prefix, (keys, bytes))| PrefixRow { prefix, keys, bytes }).collect();
     Ok(PrefixesBody { prefixes, cursor })
-}
-
-pub(super) fn value(client: &mut Client, query: &Query) -> io::Result<ValueBody> {
-    select(client, query)?;
-    let key = [query.bytes("name")];
-    let (kind, last) = (readable(&client.call(&[b"TYPE", &key[0]])?.text()?, MAX_NAME_BYTES), MAX_ELEMENTS - 1);
-    let (count, read, width) = match &kind[..] {
-        "string" => ("STRLEN", format!("GETRANGE KEY 0 {}", MAX_TEXT_BYTES - 1), 1),
-        "list" => ("LLEN", format!("LRANGE KEY 0 {last}"), 1),
-        "set" => ("SCARD", format!("SRANDMEMBER KEY {MAX_ELEMENTS}"), 1),
-        "hash" => ("HLEN", format!("HRANDFIELD KEY {MAX_ELEMENTS} WITHVALUES"), 2),
-        "zset" => ("ZCARD", format!("ZRANGE KEY 0 {last} WITHSCORES"), 2),
-        "stream" => ("XLEN", format!("XREVRANGE KEY + - COUNT {MAX_ELEMENTS}"), 1),
-        _ => return Err(io::Error::new(ErrorKind::NotFound, "there is no such key")),
-    };
-    let length = number(&client.call(&[count.as_bytes(), &key[0]])?.checked()?).unwrap_or(0);
-    client.write(&pipeline(&read, &key).bytes)?;
-    let mut input = Input::new((&mut client.input.source).take(MAX_REPLY_BYTES));
-    let (mut rows, most) = match reply(&mut input, 0).and_then(Value::checked) {
-        Err(_) if input.source.limit() == 0 => (Vec::new(), 0),
-        Ok(Value::Array(parts)) => (Vec::from_iter(parts.chunks(width).map(texts)), MAX_ELEMENTS),
-        string => (vec![texts(&[string?])], MAX_TEXT_BYTES),
-    };
-    if matches!(&kind[..], "set" | "hash") {
-        rows.sort();
-    }
-    Ok(ValueBody { r#type: kind, length, rows, complete: length <= most as i64 })
-}
-
-fn texts(parts: &[Value]) -> Vec<String> {
-    let of_part = |part: &Value| match part {
-        Value::Array(inner) => texts(inner),
-        other => vec![readable(text(other).unwrap_or_default(), MAX_TEXT_BYTES)],
-    };
-    parts.iter().flat_map(of_part).collect()
 }

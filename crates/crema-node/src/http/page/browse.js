@@ -3,7 +3,7 @@
 /**
  * @typedef {{ name: string, type: string?, bytes: number?, ttl_ms: number? }} Key
  * @typedef {{ prefix: string, keys: number, bytes: number }} Prefix
- * @typedef {{ type: string, length: number, rows: string[][], complete: boolean }} Value
+ * @typedef {{ type: string, length: number, rows: string[][], complete: boolean, cursor: string? }} Value
  * @typedef {Record<"id" | "addr" | "node_addr" | "name" | "user" | "library" | "command", string>
  *   & Record<"age_s" | "idle_s" | "bytes", number>} Client
  */
@@ -26,6 +26,7 @@
 /** A further search then begins a new list. */
 const MAX_KEYS = 2000;
 const SHOWN_PREFIXES = 100;
+const MAX_INDENT = 32;
 
 /** @type {Page} */
 let page;
@@ -55,8 +56,9 @@ const requests = new Map();
  * @param {string} path
  * @param {Record<string, string>} fields
  * @param {string} place
+ * @param {boolean} [mayBeAbsent] Then only a success changes `place`.
  */
-async function ask(path, fields, place) {
+async function ask(path, fields, place, mayBeAbsent) {
   requests.get(path)?.abort();
   const request = new AbortController();
   requests.set(path, request);
@@ -68,7 +70,9 @@ async function ask(path, fields, place) {
   } catch {
     // The first reason holds.
   }
-  if (!request.signal.aborted) page.show(page.$(place), page.empty("This has failed", reason));
+  if (request.signal.aborted || mayBeAbsent) return null;
+  page.$(place).hidden = false;
+  page.show(page.$(place), page.empty("This has failed", reason));
   return null;
 }
 
@@ -100,7 +104,8 @@ async function findKeys() {
     ["Size", "number", (key) => bytes(key.bytes)],
     ["Lifetime", "number", ({ ttl_ms }) => ttl_ms && (ttl_ms < 0 ? "None" : age(Math.ceil(ttl_ms / 1000)))],
   ]);
-  show($("key-list"), keys ?? empty("No key fits", found.cursor ? "The search has seen only a part of the keys." : ""));
+  const none = found.cursor ? empty("No key so far", "The search has seen only a part of the keys.") : empty("No key fits", "");
+  show($("key-list"), keys ?? none);
 }
 
 async function countPrefixes() {
@@ -126,18 +131,81 @@ async function countPrefixes() {
   show($("keys-note"), `${counted(keys, "key")} with ${bytes(memory)}${found.cursor ? " so far. There are more." : ""}`);
 }
 
-/** @param {string} name */
-async function showValue(name) {
-  const { $, show, html } = page;
-  $("value").hidden = false;
-  /** @type {Value?} */
-  const value = await ask("keys/value", { db: search.fields.db, name }, "value");
-  if (!value) return;
-  const part = value.rows.length > 0 ? " This is a part of it." : " They are too large for this page.";
-  const length = counted(value.length, value.type === "string" ? "byte" : "element");
+/**
+ * Indents JSON without parsing it, so that numbers keep their digits. A further page only adds to the result.
+ * @param {string} text
+ */
+function indented(text) {
+  let [result, depth, last] = ["", 0, ""];
+  for (const { 0: token, index } of text.matchAll(/"(?:[^"\\]|\\.?)*"?|\S/gs)) {
+    const [closes, wasOpened] = [/^[\]}]/.test(token), /^[[{]/.test(last)];
+    depth += Number(wasOpened) - Number(closes);
+    if (last === "," || closes !== wasOpened) result += `\n${"  ".repeat(Math.max(0, Math.min(depth, MAX_INDENT)))}`;
+    result += last === ":" ? ` ${token}` : token;
+    // Other text may follow the document.
+    if (closes && depth === 0) return result + text.slice(index + 1);
+    last = token;
+  }
+  return result;
+}
+
+/** @type {(text: string, isWhole: boolean) => boolean} */
+function isJson(text, isWhole) {
+  try {
+    return isWhole ? typeof JSON.parse(text) === "object" : /^[\s[]*(\{\s*"[^"]*"\s*:|\[\s*("[^"]*"|-?[\d.]+)\s*,)/.test(text);
+  } catch {
+    return false;
+  }
+}
+
+/**
+ * The last page of a text, with its line breaks, and indented if it is JSON.
+ * @type {(pages: string[], isWhole: boolean) => string}
+ */
+function formatted(pages, isWhole) {
+  const texts = pages.map((text) => text.replace(/(\\x0d)?\\x0a/g, "\n").replaceAll("\\x09", "\t"));
+  if (!isJson(texts[0], isWhole)) return texts[texts.length - 1];
+  return indented(texts.join("")).slice(indented(texts.slice(0, -1).join("")).length);
+}
+
+/**
+ * Opens the first page of a value, or the one after `earlier`.
+ * @type {(name: string, earlier?: Value[], mayBeAbsent?: boolean) => Promise<void>}
+ */
+async function openValue(name, earlier = [], mayBeAbsent = false) {
+  const cursor = earlier.at(-1)?.cursor ?? "";
+  // A page with too large elements comes without rows.
+  for (const count of ["100", "10", "1"]) {
+    /** @type {Value?} */
+    const value = await ask("keys/value", { db: search.fields.db, name, cursor, count }, "value", mayBeAbsent);
+    if (!value) return;
+    if (value.rows.length > 0 || value.complete || count === "1") return showValue(name, [...earlier, value]);
+  }
+}
+
+/** @type {(name: string, pages: Value[]) => void} */
+function showValue(name, pages) {
+  const { $, html } = page;
+  const value = pages[pages.length - 1];
+  const isString = value.type === "string";
+  const part = value.rows.length > 0 ? ` This is page ${pages.length}.` : " They are too large for this page.";
+  const length = counted(value.length, isString ? "byte" : "element");
   const note = html("p", { class: "note" }, `A ${value.type} with ${length}.`, value.complete ? "" : part);
-  const rows = value.rows.map((row) => html("tr", {}, row.map((text) => html("td", {}, code(text)))));
-  show($("value"), html("h3", {}, code(name)), note, html("table", {}, html("tbody", {}, rows)));
+  const texts = isString
+    ? [[formatted(pages.map(({ rows }) => rows.join("")), value.complete)]]
+    : value.rows.map((row) => row.map((text) => formatted([text], true)));
+  const rows = texts.map((row) => html("tr", {}, row.map((text) => html("td", {}, code(text)))));
+  /** @type {(text: string, disabled: boolean, onclick: () => unknown) => HTMLElement} */
+  const button = (text, disabled, onclick) => Object.assign(html("button", {}, text), { disabled, onclick });
+  const buttons = [
+    button("Previous page", pages.length === 1, () => showValue(name, pages.slice(0, -1))),
+    button("Next page", !value.cursor, () => openValue(name, pages)),
+  ];
+  const head = html("header", {}, html("h3", {}, code(name)), note, value.complete ? [] : buttons);
+  const content = html("div", { class: "scroll", tabindex: 0 }, html("table", {}, html("tbody", {}, rows)));
+  $("value").replaceChildren(head, content);
+  $("value").hidden = false;
+  if (pages.length > 1) buttons[value.cursor ? 1 : 0].focus();
   $("value").scrollIntoView({ block: "nearest" });
 }
 
@@ -152,6 +220,8 @@ function searchKeys() {
   search = newSearch(fieldsOf("key-search"));
   page.$("key-results").hidden = false;
   page.show(page.$("key-list"), page.empty("Searching", ""));
+  // Among many keys, a scan would need long to reach the one with this name.
+  if (search.fields.prefix) openValue(search.fields.prefix, [], true);
   findKeys();
   countPrefixes();
 }
@@ -199,7 +269,7 @@ export function startBrowsing(helpers) {
   }
   $("more-keys").onclick = findKeys;
   $("more-prefixes").onclick = countPrefixes;
-  $("key-list").onclick = onLink(showValue);
+  $("key-list").onclick = onLink(openValue);
   $("prefixes").onclick = onLink((prefix) => {
     /** @type {HTMLInputElement} */ ($("prefix")).value = prefix;
     searchKeys();

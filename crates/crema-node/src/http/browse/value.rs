@@ -1,0 +1,86 @@
+//! `GET /v1/keys/value`: one page of a value.
+
+use super::keys::{MAX_NAME_BYTES, MAX_TEXT_BYTES, number, pipeline, select, text};
+use super::query::Query;
+use crate::import::client::{Client, Value, reply};
+use crate::import::input::Input;
+use crate::key_text::{end_of_characters, readable};
+use serde::{Deserialize, Serialize};
+use std::io::{self, ErrorKind, Read};
+
+const MAX_ELEMENTS: u64 = 100;
+/// Of the reply with these elements.
+const MAX_REPLY_BYTES: u64 = 2 << 20;
+
+#[derive(Serialize, Deserialize)]
+pub(crate) struct ValueBody {
+    r#type: String,
+    /// Bytes of a string, or elements.
+    length: i64,
+    /// A part of a string, or the parts of each element.
+    rows: Vec<Vec<String>>,
+    /// Whether this page is the whole value.
+    complete: bool,
+    /// For the next page. `None` at the end.
+    cursor: Option<String>,
+}
+
+pub(super) fn page(client: &mut Client, query: &Query) -> io::Result<ValueBody> {
+    select(client, query)?;
+    let (key, given) = ([query.bytes("name")], query.get::<String>("cursor")?);
+    let kind = readable(&client.call(&[b"TYPE", &key[0]])?.text()?, MAX_NAME_BYTES);
+    let most = query.get("count")?.unwrap_or(MAX_ELEMENTS).clamp(1, MAX_ELEMENTS);
+    // An offset, a rank, or the cursor of a scan. Streams use an id.
+    let from = if kind == "stream" { 0 } else { query.get::<u64>("cursor")?.unwrap_or(0) };
+    let (last, newest) = (from.saturating_add(most - 1), given.as_deref().unwrap_or("+").replace(' ', ""));
+    // Strings and streams read a little more, to see where the next page begins.
+    let (count, read, width) = match &kind[..] {
+        "string" => ("STRLEN", format!("GETRANGE KEY {from} {}", from.saturating_add(MAX_TEXT_BYTES as u64)), 1),
+        "list" => ("LLEN", format!("LRANGE KEY {from} {last}"), 1),
+        "set" => ("SCARD", format!("SSCAN KEY {from} COUNT {most}"), 1),
+        "hash" => ("HLEN", format!("HSCAN KEY {from} COUNT {most}"), 2),
+        "zset" => ("ZCARD", format!("ZRANGE KEY {from} {last} WITHSCORES"), 2),
+        "stream" => ("XLEN", format!("XREVRANGE KEY {newest} - COUNT {}", most + 1), 1),
+        _ => return Err(io::Error::new(ErrorKind::NotFound, "there is no such key")),
+    };
+    let length = number(&client.call(&[count.as_bytes(), &key[0]])?.checked()?).unwrap_or(0);
+    client.write(&pipeline(&read, &key).bytes)?;
+    let mut input = Input::new((&mut client.input.source).take(MAX_REPLY_BYTES));
+    let found = match reply(&mut input, 0).and_then(Value::checked) {
+        Err(_) if input.source.limit() == 0 => None,
+        found => Some(found?),
+    };
+    let rows_of = |parts: Vec<Value>| Vec::from_iter(parts.chunks(width).map(texts));
+    let after =
+        |shown| Some(from.saturating_add(shown)).filter(|next| *next < length as u64).map(|next| next.to_string());
+    let (rows, cursor) = match (&kind[..], found) {
+        ("list" | "zset", found) => (rows_of(found.map_or(Ok(Vec::new()), Value::array)?), after(most)),
+        (_, None) => (Vec::new(), None),
+        ("string", Some(found)) => {
+            let bytes = found.text()?;
+            let end = end_of_characters(&bytes, MAX_TEXT_BYTES);
+            (vec![vec![readable(&bytes[..end], end)]], after(end as u64))
+        }
+        ("stream", Some(found)) => {
+            let mut rows = rows_of(found.array()?);
+            let next = rows.split_off(rows.len().min(most as usize));
+            (rows, next.into_iter().flatten().next())
+        }
+        (_, Some(found)) => {
+            let (next, parts) = found.page()?;
+            let mut rows = rows_of(parts.into_iter().map(Value::Text).collect());
+            rows.sort();
+            (rows, next.map(|next| readable(&next, next.len())))
+        }
+    };
+    let complete = given.is_none() && cursor.is_none() && (length == 0 || !rows.is_empty());
+    Ok(ValueBody { r#type: kind, length, rows, complete, cursor })
+}
+
+fn texts(parts: &[Value]) -> Vec<String> {
+    let of_part = |part: &Value| match part {
+        Value::Array(inner) => texts(inner),
+        other => vec![readable(text(other).unwrap_or_default(), MAX_TEXT_BYTES)],
+    };
+    parts.iter().flat_map(of_part).collect()
+}
