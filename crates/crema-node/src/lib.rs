@@ -129,7 +129,7 @@ pub use error::CacheError;
 pub use http::metrics::Metric;
 #[doc(inline)]
 pub use node::StartError;
-pub use node::config::{ClusterNotifications, GossipTuning, PipelineOrder, RedisMode};
+pub use node::config::{ClusterNotifications, GossipTuning, PipelineOrder, RedisMode, TlsAuthClients};
 pub use operations::feed::{WatchEvent, WatchPosition};
 
 /// Metadata that nodes exchange.

@@ -163,6 +163,16 @@ macro_rules! settings { ($define:ident) => { $define! {
     /// Private key of tls_cert_file, in PEM. An ECDSA key is faster than an RSA key.
     tls_key_file: Option<PathBuf> { SECURITY, env = "CREMA_TLS_KEY_FILE", flag = "FILE" };
 
+    /// Authorities of the certificates of clients, in PEM. With it, Redis and HTTP clients that use TLS need such a
+    /// certificate, beside their password. Also set require_tls. The node reads this file again when it changes.
+    tls_ca_cert_file: Option<PathBuf> { SECURITY, env = "CREMA_TLS_CA_CERT_FILE", flag = "FILE" }
+        => tls_ca_cert_file: Option<PathBuf>;
+
+    /// With tls_ca_cert_file: whether clients need a certificate. "yes" is the default. "optional" refuses only wrong
+    /// ones, and "no" asks for none.
+    tls_auth_clients: Option<TlsAuthClients> { SECURITY, env = "CREMA_TLS_AUTH_CLIENTS", flag = "MODE" }
+        => tls_auth_clients: Option<TlsAuthClients>;
+
     /// Refuses Redis and HTTP clients without TLS. Health checks such as /livez still work without it.
     require_tls: bool = false { SECURITY, env = "CREMA_REQUIRE_TLS", flag = "BOOL", alone = "true" }
         => require_tls: bool;

@@ -1,4 +1,4 @@
-//! TLS for clients. A node shows a certificate, and clients show none: they send a password.
+//! TLS for clients. A node shows a certificate, and can demand one from its clients.
 //!
 //! ```text
 //!   cluster key --> the authority of all nodes --signs--> a certificate with the host names of this node
@@ -17,7 +17,8 @@ use rcgen::{
     CertificateParams, ExtendedKeyUsagePurpose, KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, date_time_ymd,
 };
 use rustls::pki_types::{PrivateKeyDer, PrivatePkcs8KeyDer};
-use rustls::server::{ClientHello, ResolvesServerCert};
+use rustls::server::danger::ClientCertVerifier;
+use rustls::server::{ClientHello, ResolvesServerCert, WebPkiClientVerifier};
 use rustls::sign::CertifiedKey;
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
 use std::fmt;
@@ -30,7 +31,7 @@ const VALID_BEFORE: Duration = DAY.saturating_mul(7);
 const VALID_FOR: Duration = DAY.saturating_mul(358);
 const RENEWED_AFTER: Duration = DAY.saturating_mul(30);
 
-/// An operator's own certificate for clients, with its key, as texts in PEM.
+/// A certificate that an operator has issued for a node or a client, with its key, as texts in PEM.
 #[derive(Clone, PartialEq, Eq)]
 pub struct OwnCertificate {
     /// The certificate, with intermediate ones after it.
@@ -90,17 +91,51 @@ pub fn authorities_pem(cluster: &str, ring: &KeyRing) -> Result<String, Credenti
 
 /// For a client that trusts these authorities, in PEM.
 pub fn client(authorities: &[u8]) -> Result<Arc<ClientConfig>, CredentialsError> {
+    client_showing(authorities, None)
+}
+
+/// The same for a client that may have a certificate.
+pub fn client_showing(authorities: &[u8], own: Option<&OwnCertificate>) -> Result<Arc<ClientConfig>, CredentialsError> {
+    let config = ClientConfig::builder_with_provider(provider())
+        .with_safe_default_protocol_versions()
+        .map_err(unusable)?
+        .with_root_certificates(roots(authorities)?);
+    Ok(Arc::new(match own {
+        None => config.with_no_client_auth(),
+        Some(own) => config
+            .with_client_auth_cert(certificates("certificate", &own.certificate)?, private_key(&own.key)?)
+            .map_err(unusable)?,
+    }))
+}
+
+fn roots(authorities: &[u8]) -> Result<RootCertStore, CredentialsError> {
     let mut roots = RootCertStore::empty();
     // Lists of public authorities often have some that the library refuses.
     if roots.add_parsable_certificates(certificates("list of authorities", authorities)?).0 == 0 {
         return Err(unusable("none of the authorities is valid"));
     }
-    let config = ClientConfig::builder_with_provider(provider())
-        .with_safe_default_protocol_versions()
-        .map_err(unusable)?
-        .with_root_certificates(roots)
-        .with_no_client_auth();
-    Ok(Arc::new(config))
+    Ok(roots)
+}
+
+/// Checks the certificates of clients.
+#[derive(Clone, Debug)]
+pub struct ClientVerifier(Arc<dyn ClientCertVerifier>);
+
+impl ClientVerifier {
+    /// Accepts those of these authorities, in PEM. With `is_optional`, it also accepts clients without one.
+    pub fn new(authorities: &[u8], is_optional: bool) -> Result<ClientVerifier, CredentialsError> {
+        let builder = WebPkiClientVerifier::builder_with_provider(roots(authorities)?.into(), provider());
+        let builder = if is_optional { builder.allow_unauthenticated() } else { builder };
+        builder.build().map(ClientVerifier).map_err(unusable)
+    }
+
+    /// The server with this check. It resumes no earlier session.
+    pub fn guard(&self, server: &ServerConfig) -> Arc<ServerConfig> {
+        let builder = ServerConfig::builder_with_provider(provider())
+            .with_safe_default_protocol_versions()
+            .expect("ring has them");
+        Arc::new(builder.with_client_cert_verifier(self.0.clone()).with_cert_resolver(server.cert_resolver.clone()))
+    }
 }
 
 /// Issues the certificates of this node, and renews them.

@@ -21,7 +21,7 @@ use crate::net::text_file::read_capped;
 use crate::node::config::{
     AclFile, BindAddrs, ByteSize, ConfigError, MAX_NAMED_NODES, NodeConfig, TraceOptions, bad, check_metadata,
 };
-pub use crate::node::config::{ClusterNotifications, PipelineOrder, RedisMode};
+pub use crate::node::config::{ClusterNotifications, PipelineOrder, RedisMode, TlsAuthClients};
 use crate::settings::{literal, settings};
 use clap::ArgAction;
 use confique::{Config as _, Layer as _};
@@ -236,6 +236,9 @@ impl Config {
             ..self.node_config()
         };
         node.check().map_err(ConfigError)?;
+        if node.client_authorities().is_some_and(|authorities| !authorities.is_optional) && !node.require_tls {
+            warnings.push("clients without TLS need no certificate: set require_tls, too".to_owned());
+        }
         Ok(Settings { node, warnings })
     }
 

@@ -14,7 +14,7 @@ use crate::http::client::{AdminEndpoint, HttpError};
 use crate::net::credentials::{read_password, read_pem};
 use clap::error::{ContextKind, ErrorKind};
 use clap::{Args, FromArgMatches, Parser, Subcommand};
-use crema_gossip::secure::clients::client;
+pub use client_certificate::ClientCertificateArgs;
 use std::ffi::OsString;
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -23,6 +23,7 @@ use std::sync::Arc;
 mod allocator;
 mod ask;
 mod ca;
+mod client_certificate;
 pub mod config;
 mod configure;
 pub(crate) mod dev;
@@ -187,6 +188,9 @@ pub struct HttpArgs {
     /// File with the certificate authorities of the nodes, in PEM, for https://. See `crema ca`.
     #[arg(long, value_name = "FILE", env = "CREMA_CA_FILE", value_parser = config::path_parser())]
     pub ca_file: Option<PathBuf>,
+    /// For nodes that demand one.
+    #[command(flatten)]
+    pub certificate: ClientCertificateArgs,
     /// File with the password, if the nodes have one.
     #[arg(long, value_name = "FILE", env = "CREMA_REQUIREPASS_FILE", value_parser = config::path_parser())]
     pub requirepass_file: Option<PathBuf>,
@@ -218,15 +222,14 @@ impl HttpArgs {
             if let Ok(Config { cluster, cluster_key_file: Some(keys), tls_cert_file: None, .. }) =
                 Config::for_command(self.config.as_deref())
             {
-                return client(ca::authorities(&cluster, &keys)?.as_bytes())
-                    .map_err(|e| CliError::Usage(e.to_string()));
+                return self.certificate.trusting(ca::authorities(&cluster, &keys)?.as_bytes(), "cluster_key_file");
             }
             return Err(CliError::Usage(
                 "https:// needs --ca-file: `crema ca --cluster-key-file FILE` prints its content".to_owned(),
             ));
         };
         let authorities = read_pem("--ca-file", path).map_err(CliError::Usage)?;
-        client(&authorities).map_err(|e| CliError::Usage(format!("--ca-file: {}: {e}", path.display())))
+        self.certificate.trusting(&authorities, &format!("--ca-file: {}", path.display()))
     }
 }
 
@@ -506,7 +509,15 @@ mod tests {
     }
 
     fn endpoint(http_addr: String) -> Result<AdminEndpoint, CliError> {
-        HttpArgs { http_addr, ca_file: None, requirepass_file: None, user: None, config: None }.endpoint()
+        HttpArgs {
+            http_addr,
+            ca_file: None,
+            certificate: Default::default(),
+            requirepass_file: None,
+            user: None,
+            config: None,
+        }
+        .endpoint()
     }
 
     #[test]

@@ -376,8 +376,14 @@ mod tests {
         let router = router(Arc::new(fake()), Default::default());
         let _server = AdminServer::start(listener, router, Default::default());
         let remove = move |nodes: Vec<u64>, yes| {
-            let at =
-                HttpArgs { http_addr: addr.clone(), requirepass_file: None, user: None, ca_file: None, config: None };
+            let at = HttpArgs {
+                http_addr: addr.clone(),
+                requirepass_file: None,
+                user: None,
+                ca_file: None,
+                certificate: Default::default(),
+                config: None,
+            };
             let command = VotersCommand::Remove(RemoveArgs { change: ChangeArgs { nodes, at, wait: false }, yes });
             let done = tokio::task::spawn_blocking(move || voters(&command));
             async move { done.await.unwrap().map_err(|e| e.to_string()) }

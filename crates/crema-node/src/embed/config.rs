@@ -6,6 +6,7 @@ use crate::embed::memberlist::{MemberlistConfig, MemberlistDiscovery};
 use crate::error::{CacheError, Result};
 use crate::net::address::is_loopback;
 use crate::net::credentials::{ClusterSecret, Secret, SecretFiles, TlsFiles, check_password};
+use crate::net::tls::TlsAuthClients;
 use crate::node::config::{AclFile, BindAddrs, MAX_NAMED_NODES, NodeConfig, TraceOptions, check_advertise_host};
 use crate::resp::shared::cluster_port::ClusterNotifications;
 use crate::resp::shared::mode::RedisMode;
@@ -229,6 +230,17 @@ impl CacheConfig {
     /// Refuses Redis and HTTP clients without TLS, except for health checks such as `/livez`.
     pub fn with_require_tls(mut self, require: bool) -> Self {
         self.node.require_tls = require;
+        self
+    }
+    /// Clients that use TLS need a certificate from one of the authorities in this PEM file. Also call
+    /// [`with_require_tls`](Self::with_require_tls). The node reads the file again when it changes.
+    pub fn with_tls_ca_cert_file(mut self, path: impl Into<PathBuf>) -> Self {
+        self.node.tls_ca_cert_file = Some(path.into());
+        self
+    }
+    /// Whether each client needs such a certificate. By default, it does.
+    pub fn with_tls_auth_clients(mut self, mode: TlsAuthClients) -> Self {
+        self.node.tls_auth_clients = Some(mode);
         self
     }
     /// Further names under which clients reach this node: host names, IP addresses or `*.DOMAIN`. The certificate from

@@ -181,7 +181,7 @@ async fn secure(endpoint: &AdminEndpoint, addr: &str, tcp: TcpStream) -> Result<
     let name = ServerName::try_from(host.to_owned());
     let name = name.map_err(|e| HttpError::Usage(format!("{host:?} cannot be used with https://: {e}")))?;
     let stream = tokio_rustls::TlsConnector::from(config.clone()).connect(name, tcp).await;
-    Ok(Box::new(stream.map_err(|e| failed("cannot use TLS with", addr, explain(e)))?))
+    Ok(Box::new(stream.map_err(|e| failed("cannot use TLS with", addr, explain(&e)))?))
 }
 
 fn request(endpoint: &AdminEndpoint, addr: &str, path: &str, body: Option<&str>) -> Result<Request<String>, HttpError> {
@@ -228,11 +228,11 @@ async fn exchange(
 }
 
 /// The outer errors of hyper only name the step that has failed.
-fn cause(error: &dyn Error) -> String {
-    error.source().map_or_else(|| error.to_string(), cause)
+fn cause(error: &(dyn Error + 'static)) -> String {
+    error.source().map_or_else(|| error.downcast_ref().map_or_else(|| error.to_string(), explain), cause)
 }
 
-fn explain(error: io::Error) -> String {
+fn explain(error: &io::Error) -> String {
     use rustls::Error::{AlertReceived, InvalidCertificate, InvalidMessage};
     let Some(tls) = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>()) else {
         return error.to_string();
@@ -247,6 +247,10 @@ fn explain(error: io::Error) -> String {
             "it does not offer TLS: use HOST:PORT without https://, or give the node cluster keys or a certificate"
                 .to_owned()
         }
+        AlertReceived(
+            AlertDescription::CertificateRequired | AlertDescription::UnknownCA | AlertDescription::BadCertificate,
+        ) => "it demands a client certificate from its tls_ca_cert_file: pass one with --cert-file and --cert-key-file"
+            .to_owned(),
         other => other.to_string(),
     }
 }

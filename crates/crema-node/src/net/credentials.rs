@@ -3,7 +3,7 @@
 use crate::net::text_file::{read_capped, read_text};
 use crema_core::NodeId;
 use crema_gossip::KeyRing;
-use crema_gossip::secure::clients::OwnCertificate;
+use crema_gossip::secure::clients::{ClientVerifier, OwnCertificate};
 use crema_gossip::secure::keys::MAX_KEY_FILE_BYTES;
 use crema_gossip::secure::{Credentials, CredentialsError, PemFiles};
 use std::fmt;
@@ -65,6 +65,34 @@ impl TlsFiles {
             certificate: read_pem("tls_cert_file", &self.certificate)?,
             key: read_pem("tls_key_file", &self.key)?,
         })
+    }
+}
+
+/// The file with the authorities of clients.
+#[derive(Clone, Debug)]
+pub(crate) struct ClientAuthorities {
+    pub(crate) file: PathBuf,
+    pub(crate) is_optional: bool,
+}
+
+/// Debug output shows only its length.
+#[derive(PartialEq, Eq)]
+pub(crate) struct Pem(Vec<u8>);
+
+impl fmt::Debug for Pem {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} bytes", self.0.len())
+    }
+}
+
+impl ClientAuthorities {
+    pub(crate) fn read(&self) -> Result<Pem, String> {
+        read_pem("tls_ca_cert_file", &self.file).map(Pem)
+    }
+
+    pub(crate) fn verifier(&self, Pem(authorities): &Pem) -> Result<ClientVerifier, String> {
+        ClientVerifier::new(authorities, self.is_optional)
+            .map_err(|e| format!("tls_ca_cert_file: {}: {e}", self.file.display()))
     }
 }
 

@@ -3,11 +3,12 @@
 //! The ports for plain connections also accept TLS. A TLS connection starts with a byte that neither protocol sends
 //! first. So there are no extra ports, and the addresses in `CLUSTER SLOTS` suit both kinds of clients.
 
-use arc_swap::ArcSwapOption;
+use crema_gossip::secure::clients::ClientVerifier;
 use rustls::ServerConfig;
+use serde::{Deserialize, Serialize};
 use std::io;
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 
@@ -26,26 +27,61 @@ pub(crate) fn system_authorities() -> Option<PathBuf> {
         .find(|path| path.is_file())
 }
 
+/// Whether TLS clients need a certificate, if the node has authorities for them. As `tls-auth-clients` in Redis.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "cli", derive(clap::ValueEnum))]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum TlsAuthClients {
+    /// Each needs a valid one.
+    #[default]
+    #[cfg_attr(feature = "cli", value(aliases = ["true", "on", "1"]))]
+    Yes,
+    /// A client may have none, but not a wrong one.
+    Optional,
+    /// The node asks for none.
+    #[cfg_attr(feature = "cli", value(aliases = ["false", "off", "0"]))]
+    No,
+}
+
+#[derive(Debug, Default)]
+struct Current {
+    server: Option<Arc<ServerConfig>>,
+    verifier: Option<ClientVerifier>,
+}
+
 /// What this node offers to clients. Clones share the certificate, which can change while the node runs.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ClientTls {
-    config: Arc<ArcSwapOption<ServerConfig>>,
+    current: Arc<Mutex<Current>>,
     /// Plain connections are refused.
     pub(crate) required: bool,
 }
 
 impl ClientTls {
     pub(crate) fn new(required: bool) -> ClientTls {
-        ClientTls { config: Arc::default(), required }
+        ClientTls { current: Arc::default(), required }
     }
 
     /// For new connections.
     pub(crate) fn set(&self, config: Arc<ServerConfig>) {
-        self.config.store(Some(config));
+        let mut current = self.current();
+        current.server = Some(current.verifier.as_ref().map(|verifier| verifier.guard(&config)).unwrap_or(config));
+    }
+
+    /// For new connections.
+    pub(crate) fn set_verifier(&self, verifier: ClientVerifier) {
+        let mut current = self.current();
+        *current =
+            Current { server: current.server.as_ref().map(|server| verifier.guard(server)), verifier: Some(verifier) };
+    }
+
+    fn current(&self) -> MutexGuard<'_, Current> {
+        self.current.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(crate) fn config(&self) -> Option<Arc<ServerConfig>> {
-        self.config.load_full()
+        self.current().server.clone()
     }
 
     /// Returns whether the connection uses TLS. The caller sets the time limit. For connections that need not be fast.

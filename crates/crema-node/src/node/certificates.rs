@@ -35,6 +35,9 @@ impl Certificates {
             tls: ClientTls::new(config.require_tls),
             expiry: CertificateExpiry::default(),
         };
+        if let Some(authorities) = config.client_authorities() {
+            certificates.tls.set_verifier(authorities.verifier(&authorities.read()?)?);
+        }
         config.tls_certificate.as_ref().map_or(Ok(()), |certificate| certificates.show(certificate))?;
         config.secret.as_ref().map_or(Ok(()), |secret| certificates.apply(secret))?;
         Ok(certificates)
@@ -93,7 +96,9 @@ pub(super) async fn follow_files<T: PartialEq + std::fmt::Debug + Send + 'static
                 return Ok(());
             }
             apply(&now)?;
-            tracing::info!(?now, "{what} have changed");
+            if known.is_some() {
+                tracing::info!(?now, "{what} have changed");
+            }
             known = Some(now);
             Ok(())
         });

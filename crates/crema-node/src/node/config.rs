@@ -6,7 +6,8 @@ pub(crate) use crate::byte_size::MAX_MEMORY;
 pub use crate::config_error::ConfigError;
 pub(crate) use crate::config_error::bad;
 use crate::driver::recording::RecordOptions;
-use crate::net::credentials::{ClusterSecret, Secret, SecretFiles, TlsFiles};
+use crate::net::credentials::{ClientAuthorities, ClusterSecret, Secret, SecretFiles, TlsFiles};
+pub use crate::net::tls::TlsAuthClients;
 pub use crate::resp::shared::cluster_port::ClusterNotifications;
 pub use crate::resp::shared::mode::RedisMode;
 pub use crate::resp::shared::pipeline_order::PipelineOrder;
@@ -224,6 +225,13 @@ impl Default for GossipOptions {
 }
 
 impl NodeConfig {
+    /// `None` if clients show no certificates.
+    pub(crate) fn client_authorities(&self) -> Option<ClientAuthorities> {
+        let (file, mode) = (self.tls_ca_cert_file.clone()?, self.tls_auth_clients.unwrap_or_default());
+        (mode != TlsAuthClients::No)
+            .then_some(ClientAuthorities { file, is_optional: mode == TlsAuthClients::Optional })
+    }
+
     /// The error is one sentence for the operator.
     pub fn check(&self) -> Result<(), String> {
         if self.node_id.0 == 0 {
@@ -300,6 +308,13 @@ impl NodeConfig {
             return Err("TLS is required, but this node has no certificate for clients: set tls_cert_file and \
                         tls_key_file, or cluster_key_file"
                 .to_owned());
+        }
+        match self.client_authorities() {
+            Some(authorities) => _ = authorities.verifier(&authorities.read()?)?,
+            None if self.tls_auth_clients.is_none_or(|mode| mode == TlsAuthClients::No) => {}
+            None => {
+                return Err("tls_auth_clients needs the authorities of the clients: set tls_ca_cert_file".to_owned());
+            }
         }
         self.unix_socket_permissions()?;
         self.bind.check()?;

@@ -448,6 +448,17 @@ fn follow_secret_files(config: &NodeConfig, certificates: &Certificates) -> Vec<
         let what = "the certificate for clients and its key";
         tasks.push(tokio::spawn(follow_files(what, move || files.read(), known, apply, KEY_FILE_CHECK_INTERVAL)));
     }
+    if let Some(authorities) = config.client_authorities() {
+        let (file, tls) = (authorities.clone(), certificates.tls.clone());
+        let apply = move |pem: &_| authorities.verifier(pem).map(|verifier| tls.set_verifier(verifier));
+        tasks.push(tokio::spawn(follow_files(
+            "the authorities of clients",
+            move || file.read(),
+            None,
+            apply,
+            KEY_FILE_CHECK_INTERVAL,
+        )));
+    }
     tasks
 }
 

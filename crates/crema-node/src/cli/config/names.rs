@@ -3,7 +3,8 @@
 use super::{ROWS, redis};
 
 /// Variables of other commands.
-const OTHER_VARIABLES: [&str; 3] = ["CREMA_CONFIG", "CREMA_CA_FILE", "CREMA_USER"];
+const OTHER_VARIABLES: [&str; 5] =
+    ["CREMA_CONFIG", "CREMA_CA_FILE", "CREMA_CERT_FILE", "CREMA_CERT_KEY_FILE", "CREMA_USER"];
 
 fn letters(name: &str) -> String {
     name.to_ascii_lowercase().replace(['-', '_', ' '], "")

@@ -6,7 +6,7 @@ use std::fmt::Write;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 /// The names of settings in Redis and in its images, and ours.
-pub(super) const SETTINGS: [(&str, &str); 17] = [
+pub(super) const SETTINGS: [(&str, &str); 19] = [
     ("aclfile", "acl_file"),
     ("bind", "redis_addr"),
     ("dir", "data_dir"),
@@ -19,6 +19,8 @@ pub(super) const SETTINGS: [(&str, &str); 17] = [
     ("requirepass", "requirepass_file"),
     ("tcp-keepalive", "tcp_keepalive_s"),
     ("timeout", "idle_timeout_s"),
+    ("tls-auth-clients", "tls_auth_clients"),
+    ("tls-ca-cert-file", "tls_ca_cert_file"),
     ("tls-cert-file", "tls_cert_file"),
     ("tls-key-file", "tls_key_file"),
     ("tls-port", "redis_addr"),
@@ -28,14 +30,15 @@ pub(super) const SETTINGS: [(&str, &str); 17] = [
 
 /// The beginnings of names, and why Crema's file has nothing for them. The first match counts.
 #[rustfmt::skip]
-const LEFT_OUT: [(&[&str], &str); 19] = [
+const LEFT_OUT: [(&[&str], &str); 20] = [
     (&["sentinel"], "for its clients, set sentinel_addr, sentinel_masters, and sentinel_password_file or sentinel_open"),
     (&["requirepass"], "put the password into a file, and set requirepass_file. Until then, the node has NO PASSWORD"),
     (&["user"], "put these lines into a file, and set acl_file. Until then, these users do not exist"),
     (&["rename-command"], "commands keep their names, so this one is AVAILABLE. Forbid it with an ACL rule such as -flushall"),
     (&["include"], "this file was NOT READ. Convert it, too"),
     (&["loadmodule"], "Crema has no modules"),
-    (&["tls-auth-clients", "tls-ca-"], "Crema does not check certificates of clients. Use passwords"),
+    (&["tls-ca-"], "put the authorities into tls_ca_cert_file. Without that file, clients need NO CERTIFICATE"),
+    (&["tls-auth-"], "a certificate names no user. Clients log in with a password"),
     (&["tls-"], "the ports of clients accept TLS 1.2 and 1.3, and cluster_key_file secures those of nodes"),
     (&["save", "append", "aof-", "auto-aof-", "no-appendfsync", "rdb", "dbfilename", "stop-writes", "dir"],
         "with data_dir, each write is on disk before its reply. Without it, data is only in memory"),
@@ -152,6 +155,7 @@ impl Conf {
     fn notes(&self) -> Vec<String> {
         let (address, tls_port) = (self.address(), self.port("tls-port"));
         let notes = [
+(self.last("tls-ca-cert-file").is_some(), "tls_ca_cert_file also holds for https://, as for the live page and Prometheus.".into()),
             (
                 !address.ip().is_loopback(),
                 "redis_addr is open to the network, so the node needs a password and advertise_host.".into(),

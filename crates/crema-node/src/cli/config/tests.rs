@@ -58,6 +58,7 @@ fn the_sample_with_every_key_uncommented_loads_and_equals_the_defaults() {
                     "restore_from",
                     "otlp_addr",
                     "copy_of",
+                    "tls_auth_clients",
                     "sentinel_addr",
                     "unix_socket"
                 ]

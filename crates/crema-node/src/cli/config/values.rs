@@ -1,6 +1,8 @@
 //! Parses the value of a setting as people type it. Flags, variables and the file all come here.
 
-use super::{ByteSize, ClusterNotifications, Eviction, LogFormat, PipelineOrder, Reads, RedisMode, key_values};
+use super::{
+    ByteSize, ClusterNotifications, Eviction, LogFormat, PipelineOrder, Reads, RedisMode, TlsAuthClients, key_values,
+};
 use clap::ValueEnum;
 use clap::builder::{PossibleValue, TypedValueParser};
 use serde::Deserialize;
@@ -104,6 +106,7 @@ single!(
     Reads,
     LogFormat,
     RedisMode,
+    TlsAuthClients,
     ClusterNotifications,
     PipelineOrder
 );
@@ -187,7 +190,7 @@ macro_rules! words {
             fn parse(text: &str) -> Result<Self, String> {
                 let plain = |name: &str| name.to_ascii_lowercase().replace('-', "_");
                 let names = Self::names();
-                let position = names.iter().position(|name| plain(name.get_name()) == plain(text));
+                let position = names.iter().position(|name| name.get_name_and_aliases().any(|name| plain(name) == plain(text)));
                 position.map(|position| Self::value_variants()[position]).ok_or_else(|| {
                     format!("{text:?} is not one of {}", Vec::from_iter(names.iter().map(PossibleValue::get_name)).join(", "))
                 })
@@ -199,7 +202,7 @@ macro_rules! words {
         }
     )*};
 }
-words!(Reads, LogFormat, RedisMode, ClusterNotifications, PipelineOrder);
+words!(Reads, LogFormat, RedisMode, ClusterNotifications, PipelineOrder, TlsAuthClients);
 
 impl Item for Eviction {
     fn parse(text: &str) -> Result<Self, String> {

@@ -15,7 +15,7 @@ mod tests;
 
 use crate::cli::config::{Config, Settings, StartArgs};
 use crate::cli::text::say;
-use crate::cli::{CliError, HttpArgs};
+use crate::cli::{CliError, ClientCertificateArgs, HttpArgs};
 use crate::http::client::AdminEndpoint;
 use crate::net::credentials::ClusterSecret;
 use crate::node::config::NodeConfig;
@@ -23,7 +23,7 @@ use crate::observe::expiry::CertificateExpiry;
 use check::{Check, Verdict};
 use cluster::Running;
 use crema_gossip::secure::Security;
-use crema_gossip::secure::clients::{authorities_pem, client};
+use crema_gossip::secure::clients::authorities_pem;
 use std::io::IsTerminal;
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::path::PathBuf;
@@ -41,6 +41,9 @@ pub struct DoctorArgs {
     /// File with the certificate authorities of the nodes, in PEM, for https://. See `crema ca`.
     #[arg(long, value_name = "FILE", env = "CREMA_CA_FILE")]
     pub ca_file: Option<PathBuf>,
+    /// For nodes that demand one.
+    #[command(flatten)]
+    pub certificate: ClientCertificateArgs,
     /// Print the checks as JSON.
     #[arg(long)]
     pub json: bool,
@@ -162,6 +165,7 @@ fn endpoint(args: &DoctorArgs, addr: &str, requirepass_file: Option<PathBuf>) ->
         user: std::env::var("CREMA_USER").ok().filter(|user| !user.is_empty()),
         http_addr: addr.to_owned(),
         ca_file: args.ca_file.clone(),
+        certificate: args.certificate.clone(),
         requirepass_file,
         config: args.node.config.clone(),
     }
@@ -176,8 +180,8 @@ fn own_endpoint(args: &DoctorArgs, config: &Config, node: &NodeConfig) -> Result
     let tls = match (&node.secret, &node.tls_certificate) {
         _ if !node.require_tls => None,
         (Some(ClusterSecret::Keys(keys)), None) => {
-            let tls = authorities_pem(&node.cluster, keys).and_then(|pem| client(pem.as_bytes()));
-            Some(tls.map_err(|e| CliError::Usage(e.to_string()))?)
+            let pem = authorities_pem(&node.cluster, keys).map_err(|e| CliError::Usage(e.to_string()))?;
+            Some(args.certificate.trusting(pem.as_bytes(), "cluster_key_file")?)
         }
         _ => return endpoint(args, &format!("https://{addr}"), config.requirepass_file.clone()),
     };
