@@ -53,6 +53,8 @@ pub enum CacheError {
     Partial {
         /// The first error.
         reason: String,
+        /// See [`CacheError::code`].
+        code: Option<String>,
     },
     /// The node could not start.
     #[error(transparent)]
@@ -81,6 +83,38 @@ pub enum CacheError {
     /// Not executed, because the disks of the shard are full. Free some space on them, or delete keys.
     #[error("not executed: the disks of the shard are full: free some space on them, or delete keys")]
     DiskFull,
+}
+
+/// The first words of a node's errors, without `ERR`. Other texts can begin with capitals, too.
+const CODES: &str = "BUSY BUSYGROUP BUSYKEY CLOSING CLUSTERDOWN CROSSSLOT EXECABORT INVALIDOBJ LOADING MASTERDOWN MOVED NOAUTH \
+                     NOGROUP NOPERM NOPROTO NOREPLICAS NOSCRIPT NOTBUSY NOTEXECUTED READONLY TRYAGAIN UNBLOCKED UNKILLABLE WRONGPASS";
+pub(crate) const WRONG_TYPE: &str = "the key holds another type of value: use another key, or delete this one";
+
+impl CacheError {
+    /// The code of the node's error, as Redis clients know it: `NOSCRIPT`, `NOPERM`, `BUSYGROUP`, `WRONGTYPE`, `OOM` and so on.
+    /// For [`CacheError::Partial`], it is that of the first error, also if a script has chosen it.
+    ///
+    /// A lost connection has `UNKNOWN` or `CLOSING`. Redis's general `ERR` and a wrong configuration have none.
+    pub fn code(&self) -> Option<&str> {
+        match self {
+            CacheError::OutcomeUnknown => Some("UNKNOWN"),
+            CacheError::MemoryFull => Some("OOM"),
+            CacheError::DiskFull => Some("MISCONF"),
+            CacheError::Invalid(reason) if reason == WRONG_TYPE => Some("WRONGTYPE"),
+            CacheError::Invalid(reason) | CacheError::NotApplied { reason } => {
+                // A refused login begins with `HOST:PORT:`.
+                let first = reason.split(' ').find(|word| !word.ends_with(':'))?;
+                CODES.split(' ').find(|code| *code == first)
+            }
+            CacheError::Partial { code, .. } => code.as_deref(),
+            _ => None,
+        }
+    }
+
+    /// Other commands of the same call may have been executed.
+    pub(crate) fn into_partial(self) -> CacheError {
+        CacheError::Partial { reason: self.to_string(), code: self.code().map(str::to_owned) }
+    }
 }
 
 /// Why a node did not start.

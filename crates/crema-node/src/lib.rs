@@ -118,7 +118,7 @@ pub use embed::memberlist::{
 };
 pub use embed::operate::RecoveryReport;
 pub use embed::readable::Readable;
-pub use embed::scan::Scan;
+pub use embed::scan::{Ids, Scan};
 #[cfg(feature = "sim")]
 pub use embed::sim;
 pub use embed::transaction::Transaction;

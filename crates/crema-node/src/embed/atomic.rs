@@ -350,7 +350,7 @@ async fn execute(backend: &Backend, conditions: &[&(Vec<u8>, Condition)], change
                 Reply::Encoded(resp) => checked(resp).err(),
                 reply => reply.is_error().then(|| unexpected(&reply)),
             });
-            error.map_or(Ok(true), |error| Err(CacheError::Partial { reason: error.to_string() }))
+            error.map_or(Ok(true), |error| Err(error.into_partial()))
         }
         other => Err(unexpected(&other)),
     }

@@ -161,7 +161,7 @@ impl Backend {
             loop {
                 match self.send(Command::new("ping")).await {
                     Err(CacheError::NotApplied { reason: why }) => reason = why,
-                    Err(CacheError::Invalid(why)) if why.starts_with("NOPERM") => return Ok(()),
+                    Err(error) if error.code() == Some("NOPERM") => return Ok(()),
                     result => return result.map(drop),
                 }
                 tokio::time::sleep(PING_AGAIN).await;

@@ -57,7 +57,9 @@ pub(super) async fn restore(connections: &Connections, path: &Path, first_slots:
         let open = || (&file).rewind().and_then(|()| Ok(Box::new(file.try_clone()?) as Box<dyn Read>));
         let restore = Restore { open: &open, memory };
         restore.check().map_err(invalid)?;
-        restore.load(&cluster, first_slots).map_err(|error| CacheError::Partial { reason: error.to_string() })
+        restore
+            .load(&cluster, first_slots)
+            .map_err(|error| CacheError::Partial { reason: error.to_string(), code: None })
     })
     .await
 }

@@ -44,3 +44,22 @@ impl Scan {
         Ok(None)
     }
 }
+
+/// The ids of typed values. [`Typed::scan`](crate::Typed::scan) creates it.
+#[derive(Clone, Debug)]
+pub struct Ids {
+    keys: Scan,
+    prefix_bytes: usize,
+}
+
+impl Ids {
+    pub(super) fn new(keys: Scan, prefix_bytes: usize) -> Ids {
+        Ids { keys, prefix_bytes }
+    }
+
+    /// Returns some of the ids, `None` at the end. After an error, the next call repeats the page.
+    pub async fn next_page(&mut self) -> Result<Option<Vec<String>>> {
+        let id = |key: &Bytes| String::from_utf8(key[self.prefix_bytes..].to_vec()).ok();
+        Ok(self.keys.next_page().await?.map(|keys| keys.iter().filter_map(id).collect()))
+    }
+}

@@ -1,12 +1,15 @@
 //! Values of Rust types.
 
-use crate::embed::cache::DistributedCache;
+use crate::embed::cache::{DistributedCache, Expiry};
 use crate::embed::conflicts::Conflicts;
 use crate::embed::encoding::Encoding;
 use crate::embed::load::LoadError;
 use crate::embed::partial_reads::{NO_FIELD, PartialReads};
 use crate::embed::readable::{Readable, sealed};
+use crate::embed::scan::Ids;
+use crate::embed::watch::Watch;
 use crate::error::{CacheError, Result, unreadable_value};
+use crate::operations::feed::WatchPosition;
 use crema_shard::ReadLevel;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -218,6 +221,41 @@ impl<T: Serialize + DeserializeOwned> Typed<T> {
     /// Deletes a value. Returns whether there was one.
     pub async fn delete(&self, id: impl Display) -> Result<bool> {
         self.cache.delete(self.key(id)).await
+    }
+
+    /// When the value with this id expires. `None` if there is none.
+    pub async fn ttl(&self, id: impl Display) -> Result<Option<Expiry>> {
+        self.cache.ttl(self.key(id)).await
+    }
+
+    /// Lets a value expire after `ttl`, counted from now. Returns whether there is one.
+    pub async fn expire(&self, id: impl Display, ttl: Duration) -> Result<bool> {
+        self.cache.expire(self.key(id), ttl).await
+    }
+
+    /// Removes the expiry of a value. Returns whether it had one.
+    pub async fn persist(&self, id: impl Display) -> Result<bool> {
+        self.cache.persist(self.key(id)).await
+    }
+
+    /// The ids of all values, in pages, like [`DistributedCache::scan`]. [`Typed::get_many`] reads the values of a page.
+    pub fn scan(&self) -> Ids {
+        Ids::new(self.cache.scan(self.key("")), self.key("").len())
+    }
+
+    /// Streams the changes of all values, like [`DistributedCache::watch`]. [`Typed::id_of`] finds the id in an event's key.
+    pub async fn watch(&self) -> Result<Watch> {
+        self.cache.watch(self.key("")).await
+    }
+
+    /// Continues at a position of an earlier watch, like [`DistributedCache::watch_from`].
+    pub async fn watch_from(&self, position: WatchPosition) -> Result<Watch> {
+        self.cache.watch_from(self.key(""), position).await
+    }
+
+    /// The id in the key of a value. `None` for any other key.
+    pub fn id_of<'k>(&self, key: &'k [u8]) -> Option<&'k str> {
+        str::from_utf8(key).ok()?.strip_prefix(&self.name)?.strip_prefix(':')
     }
 
     /// Changes a value in one atomic step, and returns the value after it.

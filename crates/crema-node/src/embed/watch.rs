@@ -81,7 +81,7 @@ impl Watch {
         key_ref(prefix)?;
         let (prefix, place) = (Bytes::copy_from_slice(prefix), cache.local().place_for_watch()?);
         let source = match cache.backend().node() {
-            Some(client) => Source::Node(Feed::start(client, prefix, position).await?),
+            Some(client) => Source::Node(Feed::start(client, 0, prefix, position).await?),
             None => Source::Remote(RemoteFeed::start(cache.backend().connections(), prefix, position).await?),
         };
         Ok(Watch { source, _place: place })

@@ -118,6 +118,7 @@ pub(crate) struct Feed {
 #[derive(Debug)]
 struct Watchers {
     client: CacheClient,
+    db: u8,
     prefix: Bytes,
     /// It does not keep the stream open after the tasks have ended.
     batches: mpsc::WeakSender<Batch>,
@@ -153,7 +154,7 @@ impl Watchers {
             self.is_running[shard.0 as usize] = true;
             let (client, prefix, slot) =
                 (self.client.clone(), self.prefix.clone(), lineage.name(shard).unwrap_or_default());
-            let watcher = Watcher { client, shard, slot, prefix, after, passed: awaited };
+            let watcher = Watcher { client, shard, slot, db: self.db, prefix, after, passed: awaited };
             self.tasks.spawn_on(watcher.run(batches.clone()), &self.runtime);
         }
     }
@@ -170,7 +171,12 @@ struct Batch {
 
 impl Feed {
     /// Without a position, it begins now.
-    pub(crate) async fn start(client: &CacheClient, prefix: Bytes, position: Option<WatchPosition>) -> Result<Feed> {
+    pub(crate) async fn start(
+        client: &CacheClient,
+        db: u8,
+        prefix: Bytes,
+        position: Option<WatchPosition>,
+    ) -> Result<Feed> {
         let (lineage, starts) = record_all(client).await?;
         let (cluster, ids) = (client.cluster(), (0..lineage.ids()).map(ShardId));
         let mut shards = match position {
@@ -182,7 +188,7 @@ impl Feed {
         let (client, runtime) = (client.clone(), tokio::runtime::Handle::current());
         let (is_running, covered, tasks) = (Vec::new(), None, JoinSet::new());
         let mut watchers =
-            Watchers { client, prefix, batches: sender.downgrade(), is_running, covered, tasks, runtime };
+            Watchers { client, db, prefix, batches: sender.downgrade(), is_running, covered, tasks, runtime };
         watchers.start_due(&mut shards);
         let position = WatchPosition { cluster, shards };
         Ok(Feed { batches, position, events: VecDeque::new(), next: None, watchers })
@@ -258,6 +264,7 @@ struct Watcher {
     client: CacheClient,
     shard: ShardId,
     slot: Slot,
+    db: u8,
     prefix: Bytes,
     after: Position,
     /// The changes of other shards that the program had at the start. At any further ones, the task ends.
@@ -323,7 +330,7 @@ impl Watcher {
     }
 
     async fn ask(&self) -> Result<Batch> {
-        let ask = op::Changes { slot: self.slot, db: 0, prefix: &self.prefix, after: self.after };
+        let ask = op::Changes { slot: self.slot, db: self.db, prefix: &self.prefix, after: self.after };
         let reply = bulk(self.client.wait(ask.into()).await?)?;
         let batch = ChangeBatch::decode(&reply).map_err(|e| CacheError::Invalid(e.to_string()))?;
         let event = |change: &crema_core::extras::changes::Change<'_>| {

@@ -59,9 +59,7 @@ pub(crate) fn unexpected(reply: &Reply) -> CacheError {
         Reply::Error(OpError::InvalidExpire) => {
             CacheError::Invalid("ttl is too long: for a value that does not expire, use put".to_owned())
         }
-        Reply::Error(OpError::WrongType) => {
-            CacheError::Invalid("the key holds another type of value: use another key, or delete this one".to_owned())
-        }
+        Reply::Error(OpError::WrongType) => CacheError::Invalid(crate::error::WRONG_TYPE.to_owned()),
         Reply::Error(error @ OpError::TooManyWaiters) => CacheError::NotApplied { reason: error.to_string() },
         Reply::Error(error) => CacheError::Invalid(error.to_string()),
         // This would be a bug, so the outcome is unknown.

@@ -219,8 +219,8 @@ impl Connection {
         let is_allowed = || link.info.is_program || link.front.users.accounts().get(&user.name).is_some_and(is_same);
         match sends {
             Some(Sends::Backup(flavour)) => sync::send(&link.front.backups, flavour, to, is_allowed).await,
-            Some(Sends::Changes(prefix, position)) => {
-                changes::send(link, (prefix, position), to, (user, is_allowed)).await
+            Some(Sends::Changes(db, prefix, position)) => {
+                changes::send(link, (db, prefix, position), to, (user, is_allowed)).await
             }
             // Other clients would take it for a reply.
             None if is_idle && !self.has_hidden_result && link.info.is_rust_client() => {

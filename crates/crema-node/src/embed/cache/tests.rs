@@ -32,6 +32,7 @@ mod coordination;
 mod driver;
 mod handles;
 mod operate;
+mod remote;
 
 impl CacheClient {
     async fn execute_encoded(&self, slot: Slot, write: bool, ops: Bytes) -> Result<Reply> {

@@ -15,10 +15,18 @@ const READ_BYTES: usize = 16 * 1024;
 /// A smaller reply is copied, so that it does not keep the whole buffer.
 const SHARED_BYTES: usize = 4 * 1024;
 
+/// The other end of a connection. A load balancer or a name has several nodes behind one address.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Peer {
+    /// The position of its address.
+    pub(super) address: usize,
+    /// Tells the nodes behind that address apart.
+    pub(super) node: u64,
+}
+
 pub(crate) struct Connection {
     pub(crate) socket: Box<dyn Stream>,
-    /// The position of its address.
-    pub(super) node: usize,
+    pub(super) peer: Peer,
     pub(super) opened: Instant,
     input: BytesMut,
     frame: Frame,
@@ -26,13 +34,19 @@ pub(crate) struct Connection {
 
 impl std::fmt::Debug for Connection {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Connection").field("node", &self.node).finish_non_exhaustive()
+        f.debug_struct("Connection").field("peer", &self.peer).finish_non_exhaustive()
     }
 }
 
 impl Connection {
-    pub(super) fn new(socket: Box<dyn Stream>, node: usize) -> Connection {
-        Connection { socket, node, opened: Instant::now(), input: BytesMut::new(), frame: Frame::default() }
+    pub(super) fn new(socket: Box<dyn Stream>) -> Connection {
+        Connection {
+            socket,
+            peer: Peer::default(),
+            opened: Instant::now(),
+            input: BytesMut::new(),
+            frame: Frame::default(),
+        }
     }
 
     /// Keeps the replies that arrive meanwhile, so that the node need not keep them.

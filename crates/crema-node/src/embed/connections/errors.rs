@@ -39,7 +39,16 @@ pub(crate) fn error_of(text: &str) -> CacheError {
     let reason = text.trim_start_matches(ABORTED);
     match code_of(text) {
         "UNKNOWN" => CacheError::OutcomeUnknown,
-        "PARTIAL" => CacheError::Partial { reason: reason.trim_start_matches(PARTIAL).to_owned() },
+        "PARTIAL" => {
+            let reason = reason.trim_start_matches(PARTIAL);
+            let is_code = |word: &&str| {
+                word.len() > 1 && *word != "ERR" && word.bytes().all(|b| b.is_ascii_uppercase() || b == b'_')
+            };
+            CacheError::Partial {
+                reason: reason.to_owned(),
+                code: Some(code_of(reason)).filter(is_code).map(str::to_owned),
+            }
+        }
         "OOM" => CacheError::MemoryFull,
         "MISCONF" => CacheError::DiskFull,
         "WRONGTYPE" => unexpected(&Reply::Error(OpError::WrongType)),

@@ -83,13 +83,13 @@ async fn follow<L: Listener>(
         if let Some(item) = item.take() {
             items.send(item).await.ok()?;
         }
-        let node = connection.node;
-        let reply = connections.unless_silent(node, None, connection.reply()).await.ok();
+        let peer = connection.peer;
+        let reply = connections.unless_silent(peer, None, connection.reply()).await.ok();
         if let Some(Ok(next)) = reply.map(|reply| listener.take(&checked(reply)?)) {
             item = next;
             continue;
         }
-        connections.failed(node);
+        connections.failed(peer.address);
         (connection, item) = loop {
             tokio::time::sleep(RETRY_AFTER).await;
             match begin(connections, &mut listener).await {

@@ -8,6 +8,7 @@ pub(crate) mod command;
 pub(crate) mod config;
 mod connection;
 pub(super) mod decode;
+mod dial;
 mod errors;
 pub(super) mod listening;
 mod nodes;

@@ -1,159 +1,184 @@
-//! The nodes at the addresses of a remote handle: chooses one, connects to it, and notices when it hangs.
+//! The nodes at the addresses of a remote handle: chooses one, and notices when it hangs.
+//!
+//! Behind a load balancer, a new connection can reach another node. So the first one to each node becomes its *probe*.
 
-use super::command::Command;
 use super::config::Target;
-use super::connection::Connection;
-use super::errors::text_of;
-use super::request::Request;
-use crate::net::tls::Stream;
-use crate::resp::shared::RUST_CLIENT;
-use rustls::pki_types::ServerName;
+use super::connection::{Connection, Peer};
+use super::dial::{dial, in_time, no_answer};
+use super::request::encoded;
+use futures_util::FutureExt;
+use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
-use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout};
 
-/// For a connection with its login, and for the answer to a probe.
-const PATIENCE: Duration = Duration::from_secs(2);
-/// While a call waits, a node that has sent nothing for so long gets a probe.
+/// While a call waits, a node that has sent nothing for so long gets a PING.
 const SILENCE: Duration = Duration::from_secs(1);
-/// New connections prefer other nodes for so long after a failure.
+/// New connections prefer other addresses for so long after a failure.
 const AVOIDED: Duration = Duration::from_secs(10);
-/// The system finds idle connections to a restarted machine in about this time.
-const KEEPALIVE: Duration = Duration::from_secs(10);
+/// The most connections for one search for probes.
+const MAX_DIALS: usize = 8;
+/// After so many searches that reach only other nodes, a load balancer has given the silent one up.
+const MAX_MISSES: u32 = 8;
+/// A further connection may take so much longer than the first.
+const FOR_PROBE: Duration = Duration::from_millis(50);
 
 #[derive(Debug)]
 pub(super) struct Nodes {
     target: Target,
-    all: Vec<Node>,
+    /// For each address.
+    failed: Mutex<Vec<Option<Instant>>>,
+    known: Mutex<BTreeMap<Peer, Node>>,
     next: AtomicUsize,
 }
 
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 struct Node {
-    times: Mutex<Times>,
-    /// One probe at a time.
-    probe: tokio::sync::Mutex<Option<Connection>>,
+    heard: Option<Instant>,
+    /// When its probe last got no answer.
+    hung: Option<Instant>,
+    /// Searches for a probe since it has last sent something.
+    misses: u32,
+    probe: Arc<tokio::sync::Mutex<Option<Probe>>>,
 }
 
-#[derive(Clone, Copy, Debug, Default)]
-struct Times {
-    heard: Option<Instant>,
-    failed: Option<Instant>,
-    /// When a probe last got no answer.
-    hung: Option<Instant>,
+#[derive(Debug)]
+struct Probe {
+    connection: Connection,
+    /// The call that has sent the last PING may have ended before its reply.
+    awaits_reply: bool,
+}
+
+impl Probe {
+    fn new(connection: Connection) -> Probe {
+        Probe { connection, awaits_reply: false }
+    }
+
+    fn is_closed(&mut self) -> bool {
+        if self.awaits_reply && self.connection.reply().now_or_never().is_some() {
+            self.awaits_reply = false;
+        }
+        !self.awaits_reply && !self.connection.is_quiet()
+    }
+
+    async fn ping(&mut self) -> io::Result<()> {
+        if !std::mem::replace(&mut self.awaits_reply, true) {
+            self.connection.send(&encoded(&["ping"])).await?;
+        }
+        self.connection.reply().await.map(|_| self.awaits_reply = false)
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Nodes {
     /// `first` spreads many programs over the nodes.
     pub(super) fn new(target: Target, first: usize) -> Nodes {
-        Nodes { all: target.addrs.iter().map(|_| Node::default()).collect(), target, next: first.into() }
+        Nodes { failed: vec![None; target.addrs.len()].into(), known: Mutex::default(), target, next: first.into() }
     }
 
+    /// The number of addresses.
     pub(super) fn len(&self) -> usize {
-        self.all.len()
+        self.target.addrs.len()
     }
 
-    fn times(&self, node: usize) -> MutexGuard<'_, Times> {
-        self.all[node].times.lock().unwrap_or_else(PoisonError::into_inner)
+    pub(super) fn db(&self) -> u8 {
+        self.target.db
     }
 
-    pub(super) fn heard(&self, node: usize) {
-        self.times(node).heard = Some(Instant::now());
+    fn node(&self, peer: Peer) -> Node {
+        lock(&self.known).entry(peer).or_default().clone()
     }
 
-    pub(super) fn failed(&self, node: usize) {
-        self.times(node).failed = Some(Instant::now());
+    pub(super) fn heard(&self, peer: Peer) {
+        self.note(peer, 0);
     }
 
-    /// The nodes take turns. If all have failed lately, it is the one that failed first.
+    fn note(&self, peer: Peer, misses: u32) {
+        let mut known = lock(&self.known);
+        let node = known.entry(peer).or_default();
+        (node.heard, node.misses) = (Some(Instant::now()), misses);
+    }
+
+    pub(super) fn failed(&self, address: usize) {
+        lock(&self.failed)[address] = Some(Instant::now());
+    }
+
+    pub(super) fn close_probes(&self) {
+        lock(&self.known).clear();
+    }
+
+    /// The addresses take turns. If all have failed lately, it is the one that failed first.
     pub(super) fn choose(&self) -> usize {
-        let first = self.next.fetch_add(1, Relaxed) % self.len();
-        let failed = |node: &usize| self.times(*node).failed.filter(|at| at.elapsed() < AVOIDED);
-        (first..self.len()).chain(0..first).min_by_key(failed).unwrap_or(first)
+        let (first, failed) = (self.next.fetch_add(1, Relaxed) % self.len(), lock(&self.failed));
+        let lately = |address: &usize| failed[*address].filter(|at| at.elapsed() < AVOIDED);
+        (first..self.len()).chain(0..first).min_by_key(lately).unwrap_or(first)
     }
 
     /// The error names the address. Its kind is `PermissionDenied` if another attempt cannot help.
-    pub(super) async fn open(&self, node: usize) -> io::Result<Connection> {
-        let (host, port) = &self.target.addrs[node];
-        let opened = timeout(PATIENCE, self.log_in(node)).await.unwrap_or_else(|_| Err(no_answer()));
-        opened.map_err(|error| io::Error::new(error.kind(), format!("{host}:{port}: {error}")))
-    }
-
-    async fn log_in(&self, node: usize) -> io::Result<Connection> {
-        let (host, port) = &self.target.addrs[node];
-        let tcp = TcpStream::connect((host.as_str(), *port)).await?;
-        crate::net::prepare_socket(&tcp, KEEPALIVE)?;
-        let for_good = |error: io::Error| match error.kind() {
-            ErrorKind::InvalidData => io::Error::new(ErrorKind::PermissionDenied, error),
-            _ => error,
-        };
-        let socket: Box<dyn Stream> = match &self.target.tls {
-            None => Box::new(tcp),
-            Some(tls) => {
-                let name = ServerName::try_from(host.clone()).map_err(io::Error::other)?;
-                Box::new(tokio_rustls::TlsConnector::from(tls.clone()).connect(name, tcp).await.map_err(for_good)?)
+    pub(super) async fn open(&self, address: usize) -> io::Result<Connection> {
+        let (host, port) = &self.target.addrs[address];
+        let named = |error: io::Error| io::Error::new(error.kind(), format!("{host}:{port}: {error}"));
+        let began = Instant::now();
+        let mut connection = dial(&self.target, address).await.map_err(named)?;
+        let patience = began.elapsed() + FOR_PROBE;
+        for _ in 0..MAX_DIALS {
+            let Ok(mut probe) = self.node(connection.peer).probe.try_lock_owned() else { break };
+            if probe.as_mut().is_some_and(|probe| !probe.is_closed()) {
+                break;
             }
-        };
-        let login = self.target.login.iter().flat_map(|(user, password)| ["auth", user, password.expose()]);
-        let hello = Command::new("hello").arg(2).args(login).args(["setname", RUST_CLIENT]);
-        let mut connection = Connection::new(socket, node);
-        match ask(&mut connection, &hello).await.map_err(for_good)? {
-            Some(text)
-                if ["WRONGPASS", "NOAUTH", "ERR this port needs TLS"].iter().any(|start| text.starts_with(start)) =>
-            {
-                Err(io::Error::new(ErrorKind::PermissionDenied, text))
-            }
-            Some(text) => Err(io::Error::new(ErrorKind::ConnectionRefused, text)),
-            None => Ok(connection),
+            // The node may have no room for a further client, or the next one may hang.
+            let Ok(Ok(further)) = timeout(patience, dial(&self.target, address)).await else { break };
+            *probe = Some(Probe::new(std::mem::replace(&mut connection, further)));
         }
+        Ok(connection)
     }
 
     /// Returns when the node hangs, or its machine is gone. Otherwise its system would close our connection.
-    pub(super) async fn silence(&self, node: usize) -> io::Error {
+    pub(super) async fn silence(&self, peer: Peer) -> io::Error {
         let began = Instant::now();
         loop {
             sleep(SILENCE).await;
-            let mut probe = self.all[node].probe.lock().await;
-            let Times { heard, hung, .. } = *self.times(node);
+            let mut probe = self.node(peer).probe.lock_owned().await;
+            let Node { heard, hung, misses, .. } = self.node(peer);
             if hung > heard.max(Some(began)) {
                 return no_answer();
             }
             if heard.is_some_and(|at| at.elapsed() < SILENCE) {
                 continue;
             }
-            // A cancelled probe leaves no connection.
-            let asked = async {
-                let mut connection = match probe.take().and_then(|mut kept| kept.is_quiet().then_some(kept)) {
-                    Some(connection) => connection,
-                    None => self.log_in(node).await?,
-                };
-                ask(&mut connection, &Command::new("ping")).await.map(|_| connection)
+            probe.take_if(Probe::is_closed);
+            let asked = match &mut *probe {
+                Some(probe) => in_time(probe.ping()).await,
+                None if misses >= MAX_MISSES => Err(no_answer()),
+                None => self.find_probe(peer).await.map(|found| *probe = found),
             };
-            match timeout(PATIENCE, asked).await.unwrap_or_else(|_| Err(no_answer())) {
+            match asked {
                 Err(error) if is_silence(error.kind()) => {
-                    self.times(node).hung = Some(Instant::now());
+                    (*probe, lock(&self.known).entry(peer).or_default().hung) = (None, Some(Instant::now()));
                     return error;
                 }
-                answered => *probe = answered.ok(),
+                Ok(()) if probe.is_none() => self.note(peer, misses + 1),
+                _ => self.heard(peer),
             }
-            self.heard(node);
         }
     }
-}
 
-/// Returns the text of an error reply.
-async fn ask(connection: &mut Connection, command: &Command) -> io::Result<Option<String>> {
-    connection.send(&Request::of_own_connection(command).map_err(io::Error::other)?.bytes).await?;
-    Ok(text_of(&connection.reply().await?))
+    async fn find_probe(&self, peer: Peer) -> io::Result<Option<Probe>> {
+        for _ in 0..MAX_DIALS {
+            let connection = dial(&self.target, peer.address).await?;
+            if connection.peer == peer {
+                return Ok(Some(Probe::new(connection)));
+            }
+        }
+        Ok(None)
+    }
 }
 
 fn is_silence(kind: ErrorKind) -> bool {
     matches!(kind, ErrorKind::TimedOut | ErrorKind::HostUnreachable | ErrorKind::NetworkUnreachable)
-}
-
-pub(super) fn no_answer() -> io::Error {
-    io::Error::new(ErrorKind::TimedOut, "the node has not answered in time")
 }

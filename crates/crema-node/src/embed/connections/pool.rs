@@ -2,8 +2,9 @@
 
 use super::command::Command;
 use super::config::RemoteConfig;
-use super::connection::Connection;
-use super::nodes::{Nodes, no_answer};
+use super::connection::{Connection, Peer};
+use super::dial::no_answer;
+use super::nodes::Nodes;
 use super::request::{Replies, Request, is_closing};
 use crate::error::{CacheError, Result};
 use crate::resp::server::ProgramListener;
@@ -89,6 +90,9 @@ impl Connections {
         self.0.is_stopping.send_replace(true);
         [&self.0.short, &self.0.long].into_iter().for_each(|places| places.close());
         self.idle().clear();
+        if let Source::Remote(nodes) = &self.0.source {
+            nodes.close_probes();
+        }
     }
 
     pub(super) async fn stopping(&self) {
@@ -142,27 +146,27 @@ impl Connections {
         request: &Request,
         until: Instant,
     ) -> (Replies, Option<Connection>) {
-        let (node, mut replies) = (connection.node, Vec::with_capacity(request.len()));
+        let (peer, mut replies) = (connection.peer, Vec::with_capacity(request.len()));
         let mut open = OpenCall { connections: self, request, connection: Some(connection) };
         // An own node ends each command at its deadline.
         let has_limit = !request.may_block && matches!(self.0.source, Source::Remote(_));
         let until = has_limit.then(|| until + if request.has_script { FOR_SCRIPTS } else { Duration::ZERO });
         let mut ended = Ok(());
         if let Some(connection) = &mut open.connection {
-            ended = self.unless_silent(node, until, self.round(connection, request, &mut replies)).await;
+            ended = self.unless_silent(peer, until, self.round(connection, request, &mut replies)).await;
         }
         let is_clean = ended.is_ok() && request.leaves_clean(&replies) && !self.is_stopped();
         let replies = request.complete(replies, &ended.as_ref().err().map(ToString::to_string).unwrap_or_default());
         let has_failed = ended.is_err() || replies.allow_another_node();
         if has_failed {
-            self.failed(node);
+            self.failed(peer.address);
         }
         (replies, open.connection.take().filter(|_| is_clean && !has_failed))
     }
 
     async fn round(&self, connection: &mut Connection, request: &Request, replies: &mut Vec<Bytes>) -> io::Result<()> {
         // If it fails, the replies may still say what was executed.
-        let _ = connection.send(&request.bytes).await;
+        let _ = request.send(connection, self.db()).await;
         let mut may_wait = request.may_block;
         while replies.len() < request.len() && !replies.last().is_some_and(|reply| is_closing(reply)) {
             tokio::select! {
@@ -180,16 +184,16 @@ impl Connections {
     /// Fails if the node hangs, or at `until`.
     pub(super) async fn unless_silent<T>(
         &self,
-        node: usize,
+        peer: Peer,
         until: Option<Instant>,
         work: impl Future<Output = io::Result<T>>,
     ) -> io::Result<T> {
         let Source::Remote(nodes) = &self.0.source else { return work.await };
         tokio::select! {
             biased;
-            done = work => done.inspect(|_| nodes.heard(node)),
+            done = work => done.inspect(|_| nodes.heard(peer)),
             () = sleep_until(until.unwrap_or_else(Instant::now)), if until.is_some() => Err(no_answer()),
-            error = async { Box::pin(nodes.silence(node)).await } => Err(error),
+            error = async { Box::pin(nodes.silence(peer)).await } => Err(error),
         }
     }
 
@@ -207,15 +211,15 @@ impl Connections {
     pub(crate) async fn open(&self, until: Instant) -> Result<Connection> {
         let nodes = match &self.0.source {
             Source::Own(listener) => {
-                return Ok(Connection::new(Box::new(listener.connect().await.or(Err(CacheError::Stopped))?), 0));
+                return Ok(Connection::new(Box::new(listener.connect().await.or(Err(CacheError::Stopped))?)));
             }
             Source::Remote(nodes) => nodes,
         };
         let mut errors: Vec<io::Error> = Vec::new();
         let attempts = async {
             for attempt in 1.. {
-                let node = nodes.choose();
-                match nodes.open(node).await.inspect_err(|_| self.failed(node)) {
+                let address = nodes.choose();
+                match nodes.open(address).await.inspect_err(|_| self.failed(address)) {
                     Ok(connection) => return Some(connection),
                     Err(error) => errors.push(error),
                 }
@@ -230,6 +234,7 @@ impl Connections {
             None
         };
         let result = timeout_at(until, attempts).await;
+        errors.sort_by_key(|error| error.kind() != ErrorKind::PermissionDenied);
         let reasons = Vec::from_iter(errors.iter().map(ToString::to_string)).join("; ");
         let reason = if reasons.is_empty() { no_answer().to_string() } else { format!("no node answers: {reasons}") };
         result.or(Err(CacheError::NotApplied { reason }))?.ok_or(CacheError::Invalid(reasons))
@@ -244,15 +249,19 @@ impl Connections {
         }
     }
 
-    pub(super) fn failed(&self, node: usize) {
+    pub(super) fn failed(&self, address: usize) {
         if let Source::Remote(nodes) = &self.0.source {
-            nodes.failed(node);
-            self.idle().retain(|connection| connection.node != node);
+            nodes.failed(address);
+            self.idle().retain(|connection| connection.peer.address != address);
         }
     }
 
     pub(crate) fn nodes(&self) -> usize {
         if let Source::Remote(nodes) = &self.0.source { nodes.len() } else { 1 }
+    }
+
+    fn db(&self) -> u8 {
+        if let Source::Remote(nodes) = &self.0.source { nodes.db() } else { 0 }
     }
 
     fn idle(&self) -> MutexGuard<'_, Vec<Connection>> {

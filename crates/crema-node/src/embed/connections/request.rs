@@ -1,7 +1,7 @@
 //! A [`Command`] on the wire, and what its replies mean.
 
 use super::command::{Command, Form};
-use super::connection::Frame;
+use super::connection::{Connection, Frame};
 use super::decode::decode;
 use super::errors::{self, text_of};
 use crate::error::{CacheError, Result};
@@ -22,13 +22,14 @@ enum Shape {
 
 #[derive(Debug)]
 pub(crate) struct Request {
-    pub(super) bytes: BytesMut,
+    /// Without the last command of `selects`.
+    bytes: BytesMut,
     shape: Shape,
     /// For each command of the program: whether it is a script that may write.
     scripts: Vec<bool>,
     /// Also one that only reads.
     pub(super) has_script: bool,
-    /// A last command returns to database 0.
+    /// A last command returns to the database of the handle.
     selects: bool,
     pub(super) may_write: bool,
     pub(super) may_block: bool,
@@ -67,7 +68,7 @@ impl Request {
             gives_back,
         };
         let is_atomic = shape == Shape::Transaction;
-        is_atomic.then(|| request.push(&[b"multi"]));
+        is_atomic.then(|| push(&mut request.bytes, &[b"multi"]));
         for command in commands {
             let words = match &command.0 {
                 Form::One(words) if !words.is_empty() => words,
@@ -76,9 +77,17 @@ impl Request {
             };
             request.add(words, refusal)?;
         }
-        is_atomic.then(|| request.push(&[b"exec"]));
-        request.selects.then(|| request.push(&[&b"select"[..], b"0"]));
+        is_atomic.then(|| push(&mut request.bytes, &[b"exec"]));
         Ok(request)
+    }
+
+    /// `db` is the database of the handle.
+    pub(super) async fn send(&self, connection: &mut Connection, db: u8) -> std::io::Result<()> {
+        connection.send(&self.bytes).await?;
+        if self.selects {
+            connection.send(&encoded(&["select", &db.to_string()])).await?;
+        }
+        Ok(())
     }
 
     fn add(&mut self, words: &[Vec<u8>], refusal: fn(&Row) -> Option<&'static str>) -> Result<()> {
@@ -112,13 +121,8 @@ impl Request {
             "bzpopmin" | "bzpopmax" => Some("zadd"),
             _ => None,
         };
-        self.push(words);
+        push(&mut self.bytes, words);
         Ok(())
-    }
-
-    fn push(&mut self, words: &[impl AsRef<[u8]>]) {
-        encode::array(&mut self.bytes, words.len());
-        words.iter().for_each(|word| encode::bulk(&mut self.bytes, word.as_ref()));
     }
 
     /// How many replies the node sends.
@@ -219,9 +223,7 @@ impl Replies {
         decode(&array).map_err(|error| match error {
             _ if self.all.iter().any(|reply| reply.starts_with(b"-UNKNOWN")) => CacheError::OutcomeUnknown,
             CacheError::Unreadable { .. } | CacheError::Partial { .. } => error,
-            _ if self.may_write && self.all.iter().any(may_have_written) => {
-                CacheError::Partial { reason: error.to_string() }
-            }
+            _ if self.may_write && self.all.iter().any(may_have_written) => error.into_partial(),
             _ => error,
         })
     }
@@ -240,6 +242,17 @@ fn elements(array: &Bytes) -> Option<Vec<Bytes>> {
         array.iter().position(|byte| *byte == b'\n').filter(|_| array.starts_with(b"*") && array != "*-1\r\n")?;
     let (mut rest, mut frame) = (array.slice(head + 1..), Frame::default());
     Some(std::iter::from_fn(|| frame.end(&rest).ok().flatten().map(|len| rest.split_to(len))).collect())
+}
+
+pub(super) fn encoded(words: &[&str]) -> BytesMut {
+    let mut bytes = BytesMut::new();
+    push(&mut bytes, words);
+    bytes
+}
+
+fn push(bytes: &mut BytesMut, words: &[impl AsRef<[u8]>]) {
+    encode::array(bytes, words.len());
+    words.iter().for_each(|word| encode::bulk(bytes, word.as_ref()));
 }
 
 /// Whether it can be sent twice.

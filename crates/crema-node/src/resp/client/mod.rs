@@ -176,8 +176,8 @@ impl ClientState {
 pub(crate) enum Sends {
     /// After SYNC.
     Backup(Flavour),
-    /// After WATCHCHANGES, for the keys with this prefix.
-    Changes(Bytes, Option<WatchPosition>),
+    /// After WATCHCHANGES, for the keys with this database and prefix.
+    Changes(u8, Bytes, Option<WatchPosition>),
 }
 
 /// What CLIENT REPLY has chosen.

@@ -10,7 +10,6 @@ use crema_core::limits::MAX_KEY_BYTES;
 /// `WATCHCHANGES prefix [position]`.
 pub(crate) fn watch(state: &mut ClientState, args: Args<'_>, out: &mut BytesMut) -> Plan {
     let position = match args.len() {
-        _ if state.db != 0 => return fail(b"only the keys of database 0 can be watched", out),
         _ if args.get(1).len() > MAX_KEY_BYTES => return fail(b"the prefix is longer than a key may be", out),
         2 => None,
         3 => match WatchPosition::decode(args.get(2)) {
@@ -19,6 +18,6 @@ pub(crate) fn watch(state: &mut ClientState, args: Args<'_>, out: &mut BytesMut)
         },
         _ => return fail(b"syntax error", out),
     };
-    state.sends = Some(Sends::Changes(Bytes::copy_from_slice(args.get(1)), position));
+    state.sends = Some(Sends::Changes(state.db, Bytes::copy_from_slice(args.get(1)), position));
     Plan::Close
 }

@@ -20,7 +20,7 @@ const STALLED: Duration = Duration::from_secs(60);
 /// Ends when the node cannot serve, or `is_allowed` fails.
 pub(super) async fn send(
     link: &Link,
-    (prefix, position): (Bytes, Option<WatchPosition>),
+    (db, prefix, position): (u8, Bytes, Option<WatchPosition>),
     to: &Writer<'_>,
     (user, is_allowed): (&User, impl Fn() -> bool),
 ) -> io::Result<()> {
@@ -29,7 +29,7 @@ pub(super) async fn send(
     };
     let start = async {
         let client = CacheClient::with_lanes(link.client.clone(), link.front.deadline, 1).await?;
-        Feed::start(&client, prefix, position).await
+        Feed::start(&client, db, prefix, position).await
     };
     let mut feed = match start.await {
         Ok(feed) => feed,
@@ -41,17 +41,15 @@ pub(super) async fn send(
         events.retain(|event| is_of_all(event) || user.sees_key(event.words().1));
         to.write_all(&reply(&feed.position(), &std::mem::take(&mut events)), STALLED).await?;
         tokio::select! {
-                    biased;
-                    // It is woken when the node stops, or the users change.
-                    () = link.conn.outbox().ready() => {
-        _ = link.conn.outbox().take(&mut Vec::new(), &mut Vec::new());
+            biased;
+            // It is woken when the node stops, or the users change.
+            () = link.conn.outbox().ready() => { _ = link.conn.outbox().take(&mut Vec::new(), &mut Vec::new()); }
+            event = feed.recv() => match event {
+                Some(first) => events.extend([first].into_iter().chain(feed.rest_of_batch())),
+                None => break,
+            },
+            () = tokio::time::sleep(KEEPALIVE) => {}
         }
-                    event = feed.recv() => match event {
-                        Some(first) => events.extend([first].into_iter().chain(feed.rest_of_batch())),
-                        None => break,
-                    },
-                    () = tokio::time::sleep(KEEPALIVE) => {}
-                }
     }
     Ok(())
 }

@@ -140,7 +140,7 @@ async fn commands_pipelines_and_transactions(cache: DistributedCache, node: Dist
                 let before: i64 = node.call(["GET", "m"]).await.unwrap();
                 let result = cache.call::<()>(command).await;
                 assert!(
-                    matches!(&result, Err(CacheError::Partial { reason }) if reason.contains(refusal)),
+                    matches!(&result, Err(CacheError::Partial { reason, .. }) if reason.contains(refusal)),
                     "{result:?}"
                 );
                 assert_eq!(node.call(["GET", "m"]).await, Ok(before + 1), "it has run once");

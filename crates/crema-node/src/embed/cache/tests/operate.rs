@@ -3,12 +3,12 @@
 use super::handles::redis_addr;
 use super::*;
 
-fn alone() -> CacheConfig {
+pub(super) fn alone() -> CacheConfig {
     let any_port = SocketAddr::from(([127, 0, 0, 1], 0));
     CacheConfig::new(1, any_port).with_shards(2).with_redis_addr(any_port).with_request_deadline(PATIENCE)
 }
 
-async fn ready(config: CacheConfig) -> DistributedCache {
+pub(super) async fn ready(config: CacheConfig) -> DistributedCache {
     let node = DistributedCache::new(config).await.unwrap();
     node.wait_until_ready(PATIENCE).await.unwrap();
     node
