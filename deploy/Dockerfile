@@ -1,5 +1,5 @@
 # syntax=docker/dockerfile:1
-# The image of one node. From the root of the repository:
+# Builds the image from the sources. A release uses release/image.sh instead. From the root of the repository:
 #
 #   docker build -f deploy/Dockerfile --build-arg CREMA_COMMIT=$(git rev-parse HEAD) -t crema:0.3.0-dev .
 
@@ -19,10 +19,10 @@ RUN --mount=type=cache,target=/usr/local/cargo/registry \
 # The same Debian release as the builder, because the binary needs its C library.
 FROM debian:bookworm-slim
 COPY --from=build /crema /usr/local/bin/crema
-# For buckets, and for imports from a managed Redis.
-COPY --from=build /etc/ssl/certs/ca-certificates.crt /etc/ssl/certs/
-# A new volume gets the owner of this directory.
-RUN install -d -o 10001 -g 10001 -m 0700 /var/lib/crema
+# The authorities are for buckets and imports, and curl is for a job of the chart.
+RUN apt-get update && apt-get install -y --no-install-recommends ca-certificates curl && rm -rf /var/lib/apt/lists/*
+# A new volume gets the owner of this directory. Under another user id, a container is in group 0.
+RUN install -d -o 10001 -g 0 -m 0770 /var/lib/crema
 # A number, because Kubernetes cannot check whether a user name is root.
 USER 10001:10001
 # Ports for gossip, raft, Redis, Redis Cluster and HTTP.

@@ -1,7 +1,8 @@
 #!/usr/bin/env bash
 # Builds the packages of this commit: an archive, the crates and, where their tools are installed, a Debian package and a wheel.
 # Usage: deploy/package.sh [DIR]     DIR is target/dist by default.
-# CREMA_BIN names a program to pack instead of a build with the profile dist. tests/install/run.sh tests the result.
+# CREMA_BIN names a program to pack instead of a build with the profile dist. On Linux, it may be for another architecture, if
+# it is stripped and qemu-user runs it. tests/install/run.sh tests the result.
 set -euo pipefail
 umask 022
 
@@ -21,10 +22,24 @@ if [ -z "${CREMA_BIN:-}" ]; then
   cargo build --profile dist --locked -p crema-node --bin crema
   cp "$target/dist/crema" "$work"
 fi
-strip "$work/crema"
-number=$("$work/crema" --version | cut -d' ' -f2)
+triple=$(rustc --print host-tuple) run=("$work/crema")
+if [ "$(uname)" = Darwin ]; then
+  platform=macosx_11_0_$(uname -m)
+else
+  case $(readelf --file-header "$work/crema") in
+  *AArch64*) arch=aarch64 debian_arch=arm64 ;;
+  *X86-64*) arch=x86_64 debian_arch=amd64 ;;
+  *) arch=$(uname -m) ;;
+  esac
+  [ "$arch" = "$(uname -m)" ] || triple=$arch-unknown-linux-gnu run=("qemu-$arch" "$work/crema")
+  glibc=$(readelf --version-info "$work/crema" | grep -o 'GLIBC_2\.[0-9]*' | cut -d. -f2 | sort -n | tail -n 1)
+  platform=manylinux_2_${glibc}_$arch
+fi
+[ ${#run[@]} = 2 ] || strip "$work/crema"
+number=$("${run[@]}" --version | cut -d' ' -f2)
 # The time lets dpkg order programs that have the same number. With a tilde, 0.2.0~dev comes before 0.2.0.
 version=${number/-/\~}+$(TZ=UTC git log -1 --abbrev=10 --date=format-local:%Y%m%d%H%M%S --format=%cd.%h)
+[[ $number == *-* ]] || version=$number
 git diff --quiet HEAD || version=$version.modified
 
 # pack NAME: makes an archive from this directory of $work.
@@ -41,40 +56,38 @@ lay_out() {
   install -m 0644 deploy/systemd/crema.toml "$share/crema/cluster.toml"
   install -m 0644 README.md CHANGELOG.md docs/upgrading.md "$share/doc/crema"
   install -m 0644 LICENSE "$share/doc/crema/copyright"
-  "$work/crema" completions bash >"$share/bash-completion/completions/crema"
-  "$work/crema" completions zsh >"$share/zsh/$2/_crema"
-  "$work/crema" completions fish >"$share/fish/vendor_completions.d/crema.fish"
-  "$work/crema" man "$share/man/man1"
+  "${run[@]}" completions bash >"$share/bash-completion/completions/crema"
+  "${run[@]}" completions zsh >"$share/zsh/$2/_crema"
+  "${run[@]}" completions fish >"$share/fish/vendor_completions.d/crema.fish"
+  "${run[@]}" man "$share/man/man1"
   gzip -9n "$share"/man/man1/*
 }
 
 archive() {
   local name
-  name=crema-$version-$(rustc --print host-tuple)
+  name=crema-$version-$triple
   lay_out "$work/$name" site-functions
   install -m 0644 deploy/systemd/crema.service "$work/$name/share/crema"
   pack "$name"
 }
 
 debian_package() {
-  local tree=$work/debian/crema libraries
+  local tree=$work/debian/crema
   lay_out "$tree/usr" vendor-completions
   mkdir -p "$tree"/{DEBIAN,etc/crema,usr/lib/systemd/system}
   sed 's|/usr/local/bin/|/usr/bin/|' deploy/systemd/crema.service >"$tree/usr/lib/systemd/system/crema.service"
   install -m 0644 deploy/debian/crema.toml "$tree/etc/crema"
   install -m 0755 deploy/debian/{postinst,prerm,postrm} "$tree/DEBIAN"
   echo /etc/crema/crema.toml >"$tree/DEBIAN/conffiles"
-  # dpkg-shlibdeps runs only beside this file.
-  touch "$work/debian/control"
-  libraries=$(cd "$work" && dpkg-shlibdeps -O "$tree/usr/bin/crema")
   cat - deploy/debian/control >"$tree/DEBIAN/control" <<END
 Package: crema
 Version: $version
-Architecture: $(dpkg --print-architecture)
-Depends: ${libraries#shlibs:Depends=}, passwd, procps
+Architecture: ${debian_arch:-$(dpkg --print-architecture)}
+Depends: libc6 (>= 2.$glibc), libgcc-s1 | libgcc1, passwd, procps
 Installed-Size: $(du -sk "$tree" | cut -f1)
 END
-  dpkg-deb --root-owner-group --build "$tree" "$work/out" >/dev/null
+  # Older versions of dpkg cannot read the default of Ubuntu.
+  dpkg-deb -Zxz --root-owner-group --build "$tree" "$work/out" >/dev/null
 }
 
 # No registry has the crates. So they also come as one workspace, in which they find each other.
@@ -102,17 +115,17 @@ crates() {
 mkdir "$work/out"
 archive
 crates
-if command -v dpkg-shlibdeps >/dev/null; then
+if [ "$(uname)" = Linux ] && command -v dpkg-deb >/dev/null; then
   debian_package
 else
-  echo "There is no Debian package, because dpkg-dev is not installed." >&2
+  echo "There is no Debian package, because this is no Linux with dpkg." >&2
 fi
 if python3 -c 'import ensurepip' 2>/dev/null; then
-  deploy/python/wheel.sh "$work/crema" "$work/out"
+  deploy/python/wheel.sh "$work/crema" "$number" "$platform" "$work/out"
 else
   echo "There is no wheel, because Python with venv is not installed." >&2
 fi
-(cd "$work/out" && shasum -a 256 crema* >SHA256SUMS)
+deploy/release/checksums.sh "$work/out"
 # The patterns in docs/installing.md must match the files of one build.
 [ ! -f "$dist/SHA256SUMS" ] || (cd "$dist" && grep -o 'crema[^/]*$' SHA256SUMS | xargs rm -f)
 cp "$work"/out/* "$dist"

@@ -1,18 +1,12 @@
 #!/usr/bin/env bash
-# Packs a program of this machine and the module crema_cache as a wheel. Needs Python with venv, PyPI, and on Linux readelf.
-# Usage: deploy/python/wheel.sh CREMA DIR
+# Packs a program and the module crema_cache as a wheel. Needs Python with venv, and PyPI.
+# Usage: deploy/python/wheel.sh CREMA VERSION PLATFORM DIR
 set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 
-version=$("$1" --version | cut -d' ' -f2 | sed 's/-dev$/.dev0/')
-if [ "$(uname)" = Darwin ]; then
-  platform=macosx_11_0_$(uname -m)
-else
-  glibc=$(readelf --version-info "$1" | grep -o 'GLIBC_2\.[0-9]*' | cut -d. -f2 | sort -n | tail -n 1)
-  platform=manylinux_2_${glibc}_$(uname -m)
-fi
+version=${2/%-dev/.dev0} platform=$3
 
 base=$work/tree/crema_cache
 scripts=$base-$version.data/scripts info=$base-$version.dist-info
@@ -48,4 +42,4 @@ END
 
 python3 -m venv "$work/venv"
 "$work/venv/bin/pip" install --quiet --disable-pip-version-check wheel==0.45.1
-"$work/venv/bin/wheel" pack --dest-dir "$2" "$work/tree" >/dev/null
+"$work/venv/bin/wheel" pack --dest-dir "$4" "$work/tree" >/dev/null

@@ -2,6 +2,8 @@
 # Installs Crema into a temporary directory. Each installed program must serve SET and GET through a killed leader.
 # Usage: tests/install/run.sh DIR WAY... [-- FLAGS OF CARGO INSTALL]
 # DIR has the packages of deploy/package.sh. The ways are archive, debian, wheel, crates and git.
+# The files of deploy/release/make.sh also have these: image runs in runc, as any user and with a read-only root.
+# old-glibc and arm64 run the archives with glibc 2.17, the second under qemu-user. They need `.ci/install --release`.
 # Needs redis-cli and jq. CREMA_PORT is the first of 50 ports for the cluster.
 set -euo pipefail
 
@@ -13,6 +15,7 @@ fail() {
 [ $# -ge 2 ] || fail "usage: $0 DIR WAY... [-- FLAGS OF CARGO INSTALL]"
 root=$(realpath "$(dirname "$0")/../..")
 dist=$(realpath "$1")
+tools=$root/target/release-tools
 ways=()
 while shift && [ $# -gt 0 ] && [ "$1" != -- ]; do ways+=("$1"); done
 cargo_flags=("${@:2}")
@@ -34,31 +37,56 @@ expect_files() {
   for file in "$@"; do [ -s "$file" ] || fail "$file is missing"; done
 }
 
+# with_old_glibc ARCH COMMAND...: usr/bin/crema runs the program of this archive behind the command.
+with_old_glibc() {
+  tar -xzf "$(package "$1-unknown-linux-gnu.tar.gz")" --strip-components=1
+  wrap "${@:2}" "$PWD/bin/crema"
+  # Behind such a command, a program cannot start itself again.
+  flags=(--parent-process=false --max-memory=0)
+}
+
+# wrap COMMAND...: usr/bin/crema runs it.
+wrap() {
+  printf '#!/usr/bin/env bash\nexec %s "$@"\n' "${*@Q}" | install -D /dev/stdin usr/bin/crema
+}
+
 # install_from WAY: installs usr/bin/crema below the current directory.
 install_from() {
   local shared=(usr/share/{man/man1/crema.1.gz,bash-completion/completions/crema,crema/crema.sample.toml})
   case $1 in
   archive)
     mkdir usr
-    tar -xzf "$(package "$(rustc --print host-tuple).tar.gz")" --strip-components=1 -C usr
+    tar -xzf "$(package "$(uname -m)-unknown-linux-gnu.tar.gz")" --strip-components=1 -C usr
     expect_files "${shared[@]}" usr/share/crema/crema.service
     ;;
   debian)
-    dpkg-deb --extract "$(package .deb)" .
+    dpkg-deb --extract "$(package "$(dpkg --print-architecture).deb")" .
     expect_files "${shared[@]}" etc/crema/crema.toml
     grep -q '^ExecStart=/usr/bin/crema ' usr/lib/systemd/system/crema.service || fail "the unit starts another program"
     ;;
   wheel)
-    cp "$(package .whl)" .
+    cp "$(package "$(uname -m).whl")" .
     python3 -m venv usr
     usr/bin/pip install --quiet --disable-pip-version-check ./*.whl
     ;;
+  image)
+    skopeo copy --quiet "docker-archive:$(package image-amd64.tar)" oci:image:crema
+    umoci unpack --image image:crema bundle
+    wrap "$root/tests/install/container.sh" "$PWD/bundle"
+    data=/var/lib/crema
+    ENTRYPOINT='sh' usr/bin/crema -ec 'grep " / [^ ]* ro," /proc/mounts; timeout 9 curl --version; getent passwd | grep crema; tar --version' >/dev/null
+    ;;
+  old-glibc)
+    local libraries=$tools/x86_64-conda-linux-gnu/sysroot/lib64
+    with_old_glibc x86_64 "$libraries/ld-2.17.so" --inhibit-cache --library-path "$libraries:$tools/lib"
+    ;;
+  arm64) with_old_glibc aarch64 qemu-aarch64 -L "$tools/aarch64-conda-linux-gnu/sysroot" ;;
   crates)
     tar -xzf "$(package crates.tar.gz)" --strip-components=1
     cargo install --quiet --locked --root usr --path crema-node "${cargo_flags[@]}"
     ;;
   git) cargo install --quiet --locked --root usr --git "file://$root" crema-node "${cargo_flags[@]}" ;;
-  *) fail "unknown way $1: use archive, debian, wheel, crates or git" ;;
+  *) fail "unknown way $1: use archive, debian, wheel, image, old-glibc, arm64, crates or git" ;;
   esac
 }
 
@@ -70,21 +98,29 @@ expect() {
 }
 
 serve_through_a_killed_leader() {
-  local deadline=$((SECONDS + 60)) leader other
-  usr/bin/crema dev --processes --redis-port "$port" --redis-cluster-port $((port + 10)) --gossip-port $((port + 20)) \
-    --raft-port $((port + 30)) --http-port $((port + 40)) >cluster.log 2>&1 &
-  until grep -qs '^ready' cluster.log; do
-    if ! kill -0 $! || [ $SECONDS -gt $deadline ]; then fail "the cluster did not start: $(cat cluster.log)"; fi
-    sleep 0.1
+  local node at leader other pids=()
+  for node in 1 2 3; do
+    at=$((port + node - 1))
+    usr/bin/crema start --node-id $node --initial-members 1,2,3 --seeds 127.0.0.1:$((port + 20)) --data-dir "$data/$node" \
+      --redis-addr 127.0.0.1:$at --redis-cluster-addr 127.0.0.1:$((at + 10)) --gossip-addr 127.0.0.1:$((at + 20)) \
+      --raft-addr 127.0.0.1:$((at + 30)) --http-addr 127.0.0.1:$((at + 40)) --stop-grace-ms 1000 "${flags[@]}" >>cluster.log 2>&1 &
+    pids[node]=$!
+  done
+  for at in 40 41 42; do
+    timeout 60 usr/bin/crema probe ready --wait --http-addr 127.0.0.1:$((port + at)) >/dev/null ||
+      fail "the cluster did not start: $(cat cluster.log)"
   done
   expect 1 OK SET greeting hello
   first_set=$((SECONDS - began))
   leader=$(usr/bin/crema where greeting --json --http-addr 127.0.0.1:$((port + 40)) | jq -e .leader)
-  kill -9 "$(awk -v node="$leader" '$1 == node { print $NF }' cluster.log)"
+  # A parent process and runc have it as their child.
+  pkill -9 --parent "${pids[leader]}" || kill -9 "${pids[leader]}"
+  wait "${pids[leader]}" 2>/dev/null || true
   other=$((leader % 3 + 1))
   expect $other hello GET greeting
   expect $other OK SET greeting again
   expect $((other % 3 + 1)) again GET greeting
+  expect $other 5 EVAL 'return #redis.call("get", KEYS[1])' 1 greeting
   stop
 }
 
@@ -98,7 +134,7 @@ commit=$(git -C "$root" rev-parse HEAD)
 for way in "${ways[@]}"; do
   mkdir "$work/$way"
   cd "$work/$way"
-  began=$SECONDS
+  began=$SECONDS data=data flags=()
   install_from "$way"
   version=$(usr/bin/crema --version)
   [[ $version == *"commit ${commit:0:10},"* ]] || fail "$way: '$version' is not of the commit $commit"
