@@ -20,9 +20,7 @@ from kubelet import Kubelet
 WORK, CREMA, OLD_CREMA = map(Path, sys.argv[1:])
 DEPLOY = Path(__file__).parents[2] / "deploy"
 CHART = DEPLOY / "helm/crema"
-PORTS = {"gossip": 8001, "raft": 9001, "redis": 6379, "redis_cluster": 7379, "http": 8080}
-# The last release has no node_host.
-OLD = ",".join(["image.tag=old", *(f"settings.{name}_addr=0.0.0.0:{port}" for name, port in PORTS.items())])
+OLD_CHART = WORK / "deploy/helm/crema"
 
 
 def fail(error):
@@ -85,12 +83,23 @@ def crema(command, pod="crema-0"):
     return kubelet.pod(pod).execute("crema", *command.split())
 
 
-def pods():
-    return {pod["metadata"]["name"]: pod["metadata"]["uid"] for pod in api.call("GET", f"{CORE}/pods?labelSelector=app=crema")["items"]}
+def pods(name="crema"):
+    return {pod["metadata"]["name"]: pod["metadata"]["uid"] for pod in api.call("GET", f"{CORE}/pods?labelSelector=app={name}")["items"]}
+
+
+def secret(name):
+    return {key: base64.b64decode(text).decode() for key, text in api.call("GET", f"{CORE}/secrets/{name}")["data"].items()}
 
 
 def upgrade(values):
     api.helm(f"upgrade crema {CHART} --set {values} --wait --timeout 10m")
+
+
+def apply_at_once(replicas):
+    (WORK / "all.yaml").write_text(api.helm(f"template crema {CHART} --set image.tag=new,replicas={replicas}"))
+    api.kubectl("delete job -l app=crema-job")
+    api.kubectl(f"apply -f {WORK}/all.yaml")
+    api.kubectl("wait --for=condition=complete --timeout=5m job/crema-job")
 
 
 def expect_voters(count):
@@ -110,7 +119,7 @@ def version():
 def through_its_life():
     first_version = version()
     for name, finalises, change in [
-        ("an upgrade does not finalise for another tag", False, lambda: upgrade("image.tag=new,finalize=old")),
+        ("an upgrade does not finalise for another tag", False, lambda: upgrade("image.tag=new,finalize=old --reuse-values")),
         ("a rollback returns to the old image", False, lambda: api.helm("rollback crema --wait")),
         ("an upgrade finalises when asked", True, lambda: upgrade("image.tag=new,finalize=new")),
     ]:
@@ -119,17 +128,21 @@ def through_its_life():
             change()
             expect_voters(3)
             assert not set(before.values()) & set(pods().values()) and (version() > first_version) == finalises
-    before = pods()
+    before, keys = pods(), secret("crema")
     for name, count, change in [
         ("growing to five", 5, lambda: upgrade("replicas=5 --reset-then-reuse-values")),
         ("shrinking to three", 3, lambda: upgrade("replicas=3 --reset-then-reuse-values")),
         ("a rollback to five, with their old volumes,", 5, lambda: api.helm("rollback crema --wait")),
         ("a rollback to three", 3, lambda: api.helm("rollback crema --wait")),
+        ("a sync of Argo CD to five", 5, lambda: api.sync(f"crema {CHART} --set image.tag=new,replicas=5")),
+        ("a sync of Argo CD to three", 3, lambda: api.sync(f"crema {CHART} --set image.tag=new")),
+        ("kubectl apply for five", 5, lambda: apply_at_once(5)),
+        ("kubectl apply for three", 3, lambda: apply_at_once(3)),
     ]:
         with check(f"{name} moves the data, and restarts no other pod"):
             change()
             expect_voters(count)
-            assert before.items() <= pods().items()
+            assert before.items() <= pods().items() and secret("crema") == keys
     with check("a pod that is lost with its volume gets its data back"):
         lost = kubelet.pod("crema-1")
         (WORK / "data-crema-1").rename(WORK / "lost")
@@ -180,14 +193,48 @@ def with_options():
     until("the end of the first cluster", lambda: not pods())
 
 
+def uninstall_without_a_pod():
+    kubelet.pending.add("shop-crema-0")
+    kubelet.pod("shop-crema-0").lose()
+    api.helm("uninstall shop")
+    until("the end of the pods", lambda: not pods("shop-crema"), 90)
+
+
+def for_staging():
+    api.call("POST", f"{CORE}/secrets", {"metadata": {"name": "logins"}, "stringData": {"redis-password": "p", "nodes": bytes(range(32)).hex()}})
+    install = f"upgrade --install stage {CHART} --wait -f {Path(__file__).parent}/usual-values.yaml"
+    api.helm(install)
+    kubelet.pod("stage-0").execute("redis-cli", "-a", "p", "SET", "k", "v")
+    api.helm(f"{install} --set replicas=3")
+    assert [voter["replicas"] > 0 for voter in json.loads(crema("voters list --json", "stage-2"))] == [True] * 3
+    assert kubelet.pod("stage-2").execute("redis-cli", "-a", "p", "GET", "k") == "v\n"
+    api.helm("uninstall stage")
+
+
+def with_argo_cd():
+    key, certificate = WORK / "tls.key", WORK / "tls.crt"
+    run("openssl", "req", "-x509", "-nodes", "-subj", "/CN=argo", "-addext", "basicConstraints=CA:FALSE", "-keyout", key, "-out", certificate,
+        "-addext", "subjectAltName=DNS:*.argo-crema-headless.default.svc.cluster.local")
+    api.kubectl(f"create secret generic tls --from-file={key} --from-file={certificate} --from-file=ca.crt={certificate}")
+    line = f"""argo {CHART} --set image.tag=new,replicas=1,finalize=new,monitoring.enabled=true,monitoring.tlsConfig.serverName=argo
+        --set tls.required=true,tls.secretName=tls,tls.requireClientCertificate=true"""
+    api.sync(line)
+    keys, login = secret("argo-crema"), secret("argo-crema-metrics-login")
+    api.sync(line + ' --set auth.password=a"$b')
+    assert (secret("argo-crema"), secret("argo-crema-metrics-login")) == (keys | {"password": 'a"$b'}, login)
+    crema("members --user metrics --requirepass-file /etc/crema/metrics/password", "argo-crema-0")
+    said = kubelet.pod("argo-crema-0").execute("sh", "-c", "unset CREMA_CERT_FILE CREMA_CERT_KEY_FILE; ! crema members 2>&1")
+    assert "--cert-file" in said, said
+
+
 sys.excepthook = lambda _kind, error, _trace: fail(error)
 threading.excepthook = lambda thread: fail(thread.exc_value)
 run("ip", "link", "set", "lo", "up")
 api = ControlPlane(WORK)
 kubelet = Kubelet(api, {"crema:old": OLD_CREMA, "crema:new": shutil.copy(CREMA, WORK / "new")})
-with check("one install gives three nodes"):
-    api.helm(f"install crema {CHART} --set {OLD} --wait")
-    password = base64.b64decode(api.call("GET", f"{CORE}/secrets/crema")["data"]["password"]).decode()
+with check("the chart of the last release gives three nodes"):
+    api.helm(f"install crema {OLD_CHART} --set image.tag=old --wait")
+    password = secret("crema")["password"]
     until("the Service", lambda: "crema" in kubelet.endpoints)
     writers = [Writer(number) for number in range(6)]
     expect_voters(3)
@@ -198,3 +245,9 @@ for writer in writers:
 print(f"{sum(w.count for w in writers)} writes, no error reply, {sum(w.reconnects for w in writers)} closed connections")
 with check("four nodes in memory, with TLS and monitoring, restore that data from a bucket"):
     with_options()
+with check("an uninstall ends although a pod is down for good"):
+    uninstall_without_a_pod()
+with check("one node with the usual values and another user id grows to three"):
+    for_staging()
+with check("Argo CD installs a node with client certificates, and keeps its keys"):
+    with_argo_cd()

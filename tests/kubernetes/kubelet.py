@@ -15,7 +15,7 @@ import time
 import urllib.error
 import urllib.request
 
-from control_plane import CORE, run
+from control_plane import CORE, run, until
 
 ZONE = "topology.kubernetes.io/zone"
 PERIOD = 0.25
@@ -26,6 +26,8 @@ class Kubelet:
         self.api, self.images, self.hosts = api, images, api.work / "hosts"
         # Pods by their uid, and the ready addresses by Service.
         self.pods, self.endpoints = {}, {}
+        # The names of pods that find no machine.
+        self.pending = set()
         self.hosts.touch()
         api.call("POST", "/api/v1/nodes", {"metadata": {"name": "machine"}})
         run("sh", "-ec", "mount -t tmpfs run /run; ip link add pods up type bridge; ip addr add 10.244.0.1/24 dev pods")
@@ -48,7 +50,7 @@ class Kubelet:
 
     def write_names(self):
         slices = self.api.call("GET", "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices")["items"]
-        lines, endpoints = ["127.0.0.1 localhost"], {}
+        lines, endpoints = ["127.0.0.1 localhost", "10.244.0.1 kubernetes.default.svc kubernetes.default.svc.cluster.local"], {}
         for part in slices:
             service = part["metadata"]["labels"]["kubernetes.io/service-name"]
             for endpoint in filter(lambda endpoint: endpoint["conditions"]["ready"], part["endpoints"] or []):
@@ -58,7 +60,7 @@ class Kubelet:
         self.endpoints = endpoints
         # In place, because the pods have mounted this file.
         with open(self.hosts, "r+") as file:
-            file.write("\n".join([*lines, ""]).ljust(4000))
+            file.write("\n".join([*lines, ""]).ljust(8000))
 
 
 class Pod:
@@ -84,8 +86,19 @@ class Pod:
             if "valueFrom" in variable:
                 found[variable["name"]] = fields[variable["valueFrom"]["fieldRef"]["fieldPath"]]
             else:
-                found[variable["name"]] = re.sub(r"\$\((\w+)\)", lambda name: found[name[1]], variable["value"])
+                found[variable["name"]] = re.sub(r"\$\((\w+)\)", lambda name: found[name[1]], variable.get("value", ""))
         return found
+
+    def files(self, volume):
+        if "projected" in volume:
+            token = self.api.call("POST", f"{CORE}/serviceaccounts/{self.spec['serviceAccountName']}/token", {"spec": {}})
+            return {"token": token["status"]["token"], "namespace": "default", "ca.crt": (self.api.work / "server.crt").read_text()}
+        source = volume.get("secret")
+        if not source or source.get("optional") and not self.api.call("GET", f"{CORE}/secrets?fieldSelector=metadata.name={source['secretName']}")["items"]:
+            return {}
+        assert source["defaultMode"] == 0o440
+        found = until("the Secret", lambda: self.secret(source["secretName"]))
+        return {item["path"]: found[item["key"]] for item in source["items"]} if "items" in source else found
 
     def volume(self, name):
         volume = next(volume for volume in self.spec["volumes"] if volume["name"] == name)
@@ -93,14 +106,14 @@ class Pod:
         path.mkdir(exist_ok=True)
         shutil.chown(path, group=self.spec["securityContext"]["fsGroup"])
         path.chmod(0o2755 if "secret" in volume else 0o2775)
-        for key, text in (self.secret(volume["secret"]["secretName"]) if "secret" in volume else {}).items():
+        for key, text in self.files(volume).items():
             (path / key).write_text(text)
-            (path / key).chmod(volume["secret"]["defaultMode"])
+            (path / key).chmod(0o440)
         return path
 
     def as_user(self, words):
         user = self.spec["securityContext"]
-        return ["chroot", f"--userspec={user['runAsUser']}:{user['runAsGroup']}", self.root, *words]
+        return ["chroot", f"--userspec={user['runAsUser']}:{user['runAsGroup']}", f"--groups={user['fsGroup']}", self.root, *words]
 
     def start(self):
         net, root = self.network, self.root
@@ -148,6 +161,8 @@ class Pod:
             self.api.call("PATCH", f"{self.path}/status", {"status": status})
 
     def live(self):
+        if self.name in self.kubelet.pending:
+            return
         self.api.call("POST", f"{self.path}/binding", {"metadata": {"name": self.name}, "target": {"name": "machine"}})
         self.report("Pending", False)
         if self.spec["restartPolicy"] == "Never":

@@ -109,7 +109,7 @@ fn every_file_parses_and_every_variable_exists() {
         }
         let of_build = match name.as_str() {
             "Dockerfile" => Some("CREMA_COMMIT"),
-            "package.sh" => Some("CREMA_BIN"),
+            "package.sh" | "release/make.sh" => Some("CREMA_BIN"),
             _ => None,
         };
         let named = variables(&text(&name));
@@ -183,8 +183,10 @@ fn pods_and_services_agree() {
     assert_eq!(inside, BTreeSet::from(wanted));
     let front = kind(&services, "Service", "crema");
     assert_eq!(ports(&front["spec"]["ports"], "port").into_keys().collect::<Vec<_>>(), ["redis", "redis-cluster"]);
-    let labels = &set["spec"]["template"]["metadata"]["labels"];
-    for service in [headless, front] {
+    let labels = &set["spec"]["selector"]["matchLabels"];
+    assert_eq!(labels, &YamlLoader::load_from_str("app: crema").unwrap()[0], "a released selector cannot change");
+    assert_eq!(set["spec"]["template"]["metadata"]["labels"]["app"], labels["app"]);
+    for service in [headless, front, kind(&services, "Service", "crema-http")] {
         assert_eq!(&service["spec"]["selector"], labels);
         for port in list(&service["spec"]["ports"]) {
             let (name, target) = (string(&port["name"]), string(&port["targetPort"]));
@@ -198,7 +200,8 @@ fn pods_and_services_agree() {
     }
 
     let service = string(&front["metadata"]["name"]);
-    let names = ["", ".default", ".default.svc", ".default.svc.cluster.local"].map(|rest| format!("{service}{rest}"));
+    let names = ["", ".default", ".default.svc", ".default.svc.cluster.local", "-http.default.svc.cluster.local"]
+        .map(|rest| format!("{service}{rest}"));
     assert_eq!(config.host_aliases, names, "TLS clients check the name of the Service");
 
     // With `Parallel`, an update deletes a pod while another one is down.
@@ -206,6 +209,7 @@ fn pods_and_services_agree() {
         panic!("the hook is a shell command")
     };
     let (wait, pause) = hook.split_once("; sleep ").expect("a wait, then a pause");
+    let wait = wait.lines().find_map(|line| line.trim().strip_prefix("timeout 45 ")).expect("a probe");
     assert_eq!(wait, "crema probe stop --wait");
     Cli::try_parse_from(wait.split(' ')).expect("a command");
     assert!(number(&pod["terminationGracePeriodSeconds"]) >= 3600, "an operator needs time for a repair");

@@ -7,6 +7,10 @@ metadata:
   name: crema
   labels:
     app: crema
+    app.kubernetes.io/component: cache
+    app.kubernetes.io/instance: crema
+    app.kubernetes.io/name: crema
+    app.kubernetes.io/version: 0.3.0-dev
 spec:
   maxUnavailable: 1
   selector:

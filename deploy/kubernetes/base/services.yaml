@@ -7,6 +7,10 @@ metadata:
   name: crema-headless
   labels:
     app: crema
+    app.kubernetes.io/component: cache
+    app.kubernetes.io/instance: crema
+    app.kubernetes.io/name: crema
+    app.kubernetes.io/version: 0.3.0-dev
 spec:
   clusterIP: None
   publishNotReadyAddresses: true
@@ -29,6 +33,10 @@ metadata:
   name: crema
   labels:
     app: crema
+    app.kubernetes.io/component: cache
+    app.kubernetes.io/instance: crema
+    app.kubernetes.io/name: crema
+    app.kubernetes.io/version: 0.3.0-dev
 spec:
   # A client gets a node in its own zone, if one is ready.
   trafficDistribution: PreferClose
@@ -43,4 +51,26 @@ spec:
     - name: redis-cluster
       port: 7379
       targetPort: redis-cluster
+      protocol: TCP
+---
+# The live page and the API for operators. It is apart, so that a load balancer for clients does not expose it.
+apiVersion: v1
+kind: Service
+metadata:
+  name: crema-http
+  labels:
+    app: crema
+    app.kubernetes.io/component: cache
+    app.kubernetes.io/instance: crema
+    app.kubernetes.io/name: crema
+    app.kubernetes.io/version: 0.3.0-dev
+spec:
+  # The plots of the page come from one node.
+  sessionAffinity: ClientIP
+  selector:
+    app: crema
+  ports:
+    - name: http
+      port: 8080
+      targetPort: http
       protocol: TCP

@@ -5,6 +5,10 @@ metadata:
   name: crema
   labels:
     app: crema
+    app.kubernetes.io/component: cache
+    app.kubernetes.io/instance: crema
+    app.kubernetes.io/name: crema
+    app.kubernetes.io/version: 0.3.0-dev
 spec:
   serviceName: crema-headless
   replicas: 3
@@ -24,17 +28,19 @@ spec:
     metadata:
       labels:
         app: crema
+        app.kubernetes.io/component: cache
+        app.kubernetes.io/instance: crema
+        app.kubernetes.io/name: crema
     spec:
       automountServiceAccountToken: false
       # Otherwise Kubernetes adds CREMA_* variables for the Service, which look like settings.
       enableServiceLinks: false
       securityContext:
+        fsGroup: 10001
+        fsGroupChangePolicy: OnRootMismatch
+        runAsGroup: 10001
         runAsNonRoot: true
         runAsUser: 10001
-        runAsGroup: 10001
-        fsGroup: 10001
-        # Without this, every start changes the owner of every file on the volume.
-        fsGroupChangePolicy: OnRootMismatch
         seccompProfile:
           type: RuntimeDefault
       volumes:
@@ -46,16 +52,15 @@ spec:
         - name: tmp
           emptyDir: {}
       # A stop usually takes little more than 5 s. But preStop waits while the other nodes need this one, and this is
-      # the time that you have to repair them: one day.
-      terminationGracePeriodSeconds: 86400
+      # the time that you have to repair them. Afterwards the cluster pauses until this pod is back, or loses data in memory.
+      terminationGracePeriodSeconds: 3600
       affinity:
         podAntiAffinity:
-          # If two of three nodes were on one machine, its failure would stop the cluster.
           requiredDuringSchedulingIgnoredDuringExecution:
-            - topologyKey: kubernetes.io/hostname
-              labelSelector:
-                matchLabels:
-                  app: crema
+          - labelSelector:
+              matchLabels:
+                app: crema
+            topologyKey: kubernetes.io/hostname
       topologySpreadConstraints:
         - topologyKey: topology.kubernetes.io/zone
           maxSkew: 1
@@ -69,9 +74,10 @@ spec:
           image: crema:0.3.0-dev
           securityContext:
             allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
             capabilities:
-              drop: ["ALL"]
+              drop:
+              - ALL
+            readOnlyRootFilesystem: true
           volumeMounts:
             # The whole directory. Files mounted with subPath would not change with the Secret.
             - name: secrets
@@ -108,7 +114,7 @@ spec:
             - name: CREMA_DATA_DIR
               value: "/var/lib/crema/data"
             - name: CREMA_HOST_ALIASES
-              value: "crema,crema.$(POD_NAMESPACE),crema.$(POD_NAMESPACE).svc,crema.$(POD_NAMESPACE).svc.cluster.local"
+              value: "crema,crema.$(POD_NAMESPACE),crema.$(POD_NAMESPACE).svc,crema.$(POD_NAMESPACE).svc.cluster.local,crema-http.$(POD_NAMESPACE).svc.cluster.local"
             - name: CREMA_INITIAL_MEMBERS
               value: "1,2,3"
             - name: CREMA_MAX_MEMORY
@@ -173,16 +179,24 @@ spec:
             failureThreshold: 2
           lifecycle:
             # First waits until every shard has a majority of ready nodes without this one. The node works meanwhile.
+            # The wait ends if the Service is gone, as after `helm uninstall`. The probe gives a hung node up within its timeout.
             # The pause is for Services, which send new connections to a deleted pod for a short time. After SIGTERM,
             # Crema transfers its leaders itself.
             preStop:
               exec:
-                command: ["sh", "-c", "crema probe stop --wait; sleep 5"]
+                command:
+                  - sh
+                  - -c
+                  - |-
+                    gone() { ! getent hosts crema-headless && getent hosts kubernetes.default.svc.cluster.local; }
+                    until gone && sleep 2 && gone && sleep 2 && gone; do
+                      timeout 45 crema probe stop --wait
+                      [ $? = 124 ] || break
+                    done; sleep 5
           resources:
             requests:
               cpu: "1"
               memory: 1024Mi
-            # There is no CPU limit, because a throttled node would miss heartbeats.
             limits:
               memory: 1024Mi
   # Kubernetes keeps these volumes when pods are deleted or the StatefulSet is scaled down.

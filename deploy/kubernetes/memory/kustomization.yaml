@@ -13,6 +13,7 @@ patches:
       spec:
         template:
           spec:
+            terminationGracePeriodSeconds: 86400
             containers:
               - name: crema
                 env:

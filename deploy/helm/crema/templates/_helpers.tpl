@@ -1,5 +1,9 @@
+{{/* `--reuse-values` leaves out the values that a later chart has added. So (.Values.a).b reads those, and allows nil. */}}
+
 {{- define "crema.name" -}}
-{{ contains "crema" .Release.Name | ternary .Release.Name (print .Release.Name "-crema") | trunc 50 | trimSuffix "-" }}
+{{- $chart := .Values.nameOverride | default "crema" }}
+{{- $full := contains $chart .Release.Name | ternary .Release.Name (print .Release.Name "-" $chart) }}
+{{- .Values.fullnameOverride | default $full | trunc 50 | trimSuffix "-" }}
 {{- end }}
 
 {{- define "crema.tag" -}}
@@ -10,115 +14,62 @@
 {{ .Values.auth.existingSecret | default (include "crema.name" .) }}
 {{- end }}
 
-{{/* What the pods of nodes and jobs share. */}}
-{{- define "crema.pod" -}}
-automountServiceAccountToken: false
-# Otherwise Kubernetes adds CREMA_* variables for the Service, which look like settings.
-enableServiceLinks: false
-{{- range $key, $value := dict "imagePullSecrets" .Values.image.pullSecrets "nodeSelector" .Values.nodeSelector "tolerations" .Values.tolerations "serviceAccountName" .Values.serviceAccountName }}
+{{/* The name of all pods in DNS. */}}
+{{- define "crema.domain" -}}
+{{ include "crema.name" . }}-headless.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}
+{{- end }}
+
+{{/* A command that tells a missing name from a broken DNS. */}}
+{{- define "crema.dnsWorks" -}}
+getent hosts kubernetes.default.svc.{{ .Values.clusterDomain }}
+{{- end }}
+
+{{/* Not empty under `helm template`, as in Argo CD. Otherwise even an empty list has its kind. */}}
+{{- define "crema.isOffline" -}}
+{{ if not (lookup "apps/v1" "StatefulSet" .Release.Namespace "") }}true{{ end }}
+{{- end }}
+
+{{/* Empty unless the chart makes Prometheus's user. Argo CD deletes a Secret that was once a part of the manifests. */}}
+{{- define "crema.metricsSecret" -}}
+{{- if and .Values.monitoring.enabled (not .Values.monitoring.existingSecret) }}
+{{- include "crema.name" . }}-metrics{{ if include "crema.isOffline" . }}-login{{ end }}
+{{- end }}
+{{- end }}
+
+{{/* Takes a list of maps. Each replaces whole keys of the earlier ones, and null removes a key. */}}
+{{- define "crema.overlay" -}}
+{{- $all := dict }}
+{{- range . }}
+{{- range $key, $value := . }}
+{{- $all = kindIs "invalid" $value | ternary (omit $all $key) (set $all $key $value) }}
+{{- end }}
+{{- end }}
+{{- toYaml $all }}
+{{- end }}
+
+{{/* Takes the root, and perhaps name, labels, annotations and app. Selectors cannot change, so they use only the label app. */}}
+{{- define "crema.metadata" -}}
+{{- $values := .root.Values }}
+{{- $usual := dict "app.kubernetes.io/name" ($values.nameOverride | default "crema") "app.kubernetes.io/instance" .root.Release.Name "app.kubernetes.io/component" (empty .app | ternary "cache" "job") }}
+{{- $own := dict "app" (.app | default (include "crema.name" .root)) -}}
+metadata:
+  {{- with .name }}
+  name: {{ . }}
+  {{- $_ := set $usual "app.kubernetes.io/version" (regexReplaceAll "@.*" (include "crema.tag" $.root) "" | trunc 63 | trimAll "-_.") }}
+  {{- end }}
+  labels:
+    {{- include "crema.overlay" (list $usual $values.commonLabels .labels $own) | nindent 4 }}
+  {{- with include "crema.overlay" (list $values.commonAnnotations .annotations) | fromYaml }}
+  annotations:
+    {{- toYaml . | nindent 4 }}
+  {{- end }}
+{{- end }}
+
+{{/* Prints those fields of a map that have a value. */}}
+{{- define "crema.fields" -}}
+{{- range $key, $value := . }}
 {{- with $value }}
 {{ $key }}: {{ toJson . }}
 {{- end }}
-{{- end }}
-securityContext:
-  runAsNonRoot: true
-  runAsUser: 10001
-  runAsGroup: 10001
-  fsGroup: 10001
-  # Without this, every start changes the owner of every file on the volume.
-  fsGroupChangePolicy: OnRootMismatch
-  seccompProfile:
-    type: RuntimeDefault
-volumes:
-  - name: secrets
-    secret:
-      secretName: {{ include "crema.secret" . }}
-      defaultMode: 0440
-  {{- with .Values.tls.secretName }}
-  - name: tls
-    secret:
-      secretName: {{ . }}
-      defaultMode: 0440
-  {{- end }}
-{{- end }}
-
-{{/* The same for their containers. */}}
-{{- define "crema.container" -}}
-name: crema
-image: {{ .Values.image.repository }}:{{ include "crema.tag" . }}
-securityContext:
-  allowPrivilegeEscalation: false
-  readOnlyRootFilesystem: true
-  capabilities:
-    drop: ["ALL"]
-volumeMounts:
-  # The whole directory. Files mounted with subPath would not change with the Secret.
-  - name: secrets
-    mountPath: /etc/crema/secrets
-    readOnly: true
-  {{- if .Values.tls.secretName }}
-  - name: tls
-    mountPath: /etc/crema/tls
-    readOnly: true
-  {{- end }}
-{{- end }}
-
-{{/* The settings that commands need, too. */}}
-{{- define "crema.login" -}}
-cluster: {{ .Values.settings.cluster | default (include "crema.name" .) | quote }}
-cluster_key_file: /etc/crema/secrets/cluster-key
-requirepass_file: /etc/crema/secrets/password
-{{- if .Values.tls.secretName }}
-ca_file: /etc/crema/tls/ca.crt
-{{- end }}
-{{- end }}
-
-{{/* Those of a node. None depends on `replicas`, so growing restarts no pod. */}}
-{{- define "crema.settings" -}}
-{{- $name := include "crema.name" . }}
-{{- $domain := print "$(POD_NAMESPACE).svc." .Values.clusterDomain }}
-{{ include "crema.login" . }}
-node_id_from_hostname: true
-initial_members: "1,2,3"
-seeds: {{ $name }}-headless:8001
-# It stays the same when the address changes. The pod finds its full name in /etc/hosts, before DNS has it.
-advertise_host: $(POD_NAME).{{ $name }}-headless.{{ $domain }}
-node_host: {{ ternary "::" "0.0.0.0" .Values.ipv6 | quote }}
-# For the certificate that TLS clients see.
-host_aliases: {{ $name }},{{ $name }}.$(POD_NAMESPACE),{{ $name }}.$(POD_NAMESPACE).svc,{{ $name }}.{{ $domain }}
-metadata: zone=$(ZONE)
-redis_mode: standalone
-cluster_notifications: own
-stop_grace_ms: 30000
-max_memory: {{ div (mul .Values.memoryMi 3) 4 }}mb
-{{- if .Values.storage.onDisk }}
-data_dir: /var/lib/crema/data
-{{- else }}
-state_dir: /var/lib/crema/state
-ephemeral: true
-{{- end }}
-{{- if .Values.tls.required }}
-require_tls: true
-{{- end }}
-{{- if .Values.tls.secretName }}
-tls_cert_file: /etc/crema/tls/tls.crt
-tls_key_file: /etc/crema/tls/tls.key
-{{- end }}
-{{- if .Values.monitoring.enabled }}
-acl_file: /etc/crema/metrics/users.acl
-{{- end }}
-{{- if or .Values.backup.url .Values.backup.restore }}
-backup_dir: {{ required "backup.restore needs backup.url" .Values.backup.url | quote }}
-backup_interval_s: {{ int .Values.backup.intervalSeconds }}
-backup_keep: {{ int .Values.backup.keep }}
-restore_backup: {{ .Values.backup.restore }}
-{{- end }}
-{{- end }}
-
-{{/* Turns settings into variables. Helm would print large numbers with an exponent. */}}
-{{- define "crema.variables" -}}
-{{- range $key, $value := . }}
-- name: CREMA_{{ upper $key }}
-  value: {{ if kindIs "float64" $value }}{{ int64 $value | quote }}{{ else }}{{ join "," $value | quote }}{{ end }}
 {{- end }}
 {{- end }}

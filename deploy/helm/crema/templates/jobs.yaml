@@ -1,64 +1,54 @@
 {{- /*
   remove voters --> Helm changes the StatefulSet --> add voters --> finalize
 
-  All jobs have one name. So each ends an earlier one that Helm has stopped waiting for.
+  Under Helm, all jobs have one name. So each ends an earlier one that Helm has stopped waiting for.
 */ -}}
 {{- $name := include "crema.name" . }}
 {{- $replicas := int .Values.replicas }}
-{{- $domain := printf "%s-headless.%s.svc.%s" $name .Release.Namespace .Values.clusterDomain }}
+{{- $domain := include "crema.domain" . }}
+{{- $isOffline := include "crema.isOffline" . }}
+{{- $present := lookup "apps/v1" "StatefulSet" .Release.Namespace $name | dig "spec" "replicas" 0 | int }}
 {{- $addresses := list }}
-{{- range until 3 }}
+{{- range until (min 3 $replicas | int) }}
 {{- $addresses = append $addresses (printf "%s://%s-%d.%s:8080" (ternary "https" "http" $.Values.tls.required) $name . $domain) }}
 {{- end }}
 {{- $at := print "--http-addr=" (join "," $addresses) }}
 {{- $voters := printf "crema voters set %s --wait %s" (seq $replicas) $at }}
 
-{{- /* A change that removes no pod must also work while the cluster is down. A rollback can look only in DNS. */}}
+{{- /* A change that removes no pod must also work while the cluster is down. A rollback and `helm template` can look only in DNS. */}}
 {{- $shrink := print $voters " --remove-only" }}
 {{- $hasMore := printf "[ $pods -gt %d ] || getent hosts %s-%d.%s" $replicas $name $replicas $domain }}
-{{- $command := printf "pods=`getent ahosts %s | grep -c STREAM` && if %s; then %s; fi" $domain $hasMore $shrink }}
+{{- $count := printf "pods=`getent ahosts %s | grep -c STREAM` || %s" $domain (include "crema.dnsWorks" .) }}
+{{- $command := printf "%s; if %s; then %s; fi" $count $hasMore $shrink }}
 {{- $jobs := list (dict "hooks" "pre-rollback" "command" $command) }}
-{{- if gt (lookup "apps/v1" "StatefulSet" .Release.Namespace $name | dig "spec" "replicas" 0 | int) $replicas }}
+{{- if $isOffline }}
+{{- $jobs = list (dict "hooks" "pre-upgrade" "command" $command "suffix" "-shrink") }}
+{{- else if gt $present $replicas }}
 {{- $jobs = append $jobs (dict "hooks" "pre-upgrade" "command" $shrink) }}
 {{- else if lookup "batch/v1" "Job" .Release.Namespace (print $name "-job") }}
 {{- $jobs = append $jobs (dict "hooks" "pre-install,pre-upgrade" "command" "true") }}
 {{- end }}
 {{- $after := list }}
-{{- if gt $replicas 3 }}
+{{- if or (gt $replicas 3) (and (eq $replicas 3) (or $isOffline (eq $present 1))) }}
 {{- $after = append $after $voters }}
 {{- end }}
-{{- if eq .Values.finalize (include "crema.tag" .) }}
+{{- if eq (toString .Values.finalize) (include "crema.tag" .) }}
 {{- $after = concat $after (list (print "crema upgrade wait " $at) (print "crema upgrade finalize " $at)) }}
 {{- end }}
 {{- with $after }}
 {{- $jobs = append $jobs (dict "hooks" "post-install,post-upgrade,post-rollback" "command" (join " && " .)) }}
 {{- end }}
 
-{{- range $job := $jobs }}
+{{- $pod := dict "automountServiceAccountToken" false "volumes" (include "crema.volumes" . | fromYamlArray) }}
+{{- /* An account of the same release does not exist before its first hook. */}}
+{{- with and (not $isOffline) (not (.Values.serviceAccount).create) (include "crema.serviceAccount" .) }}
+{{- $_ := set $pod "serviceAccountName" . }}
+{{- end }}
+{{- range $jobs }}
 ---
-apiVersion: batch/v1
-kind: Job
-metadata:
-  name: {{ $name }}-job
-  annotations:
-    helm.sh/hook: {{ $job.hooks }}
-    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
-spec:
-  backoffLimit: 2
-  template:
-    metadata:
-      labels:
-        app: {{ $name }}-job
-    spec:
-      restartPolicy: Never
-      terminationGracePeriodSeconds: 1
-      {{- include "crema.pod" $ | nindent 6 }}
-      containers:
-        - {{ include "crema.container" $ | indent 10 | trim }}
-          command: ["sh", "-c", {{ quote $job.command }}]
+{{ include "crema.job" (dict "root" $ "name" (print $name (.suffix | default "-job")) "hooks" .hooks "weight" "0" "pod" $pod "command" .command) }}
+          volumeMounts:
+            {{- include "crema.mounts" $ | nindent 12 }}
           env:
             {{- include "crema.variables" (include "crema.login" $ | fromYaml) | trim | nindent 12 }}
-          resources:
-            requests: { cpu: 10m, memory: 64Mi }
-            limits: { memory: 128Mi }
 {{- end }}

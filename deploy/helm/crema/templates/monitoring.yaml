@@ -3,24 +3,27 @@
 {{- if and .Values.tls.required (not .Values.monitoring.tlsConfig) }}
 {{- fail "with tls.required, Prometheus needs monitoring.tlsConfig: name the authority and a serverName there" }}
 {{- end }}
-{{- $old := (lookup "v1" "Secret" .Release.Namespace (print $name "-metrics")).data | default dict }}
+{{- $own := include "crema.metricsSecret" . }}
+{{- if and $own .Values.settings.acl_file }}
+{{- fail "settings.acl_file replaces the user of Prometheus: add one with the rule +info to your file, and put its user and password into monitoring.existingSecret" }}
+{{- end }}
+{{- $secret := $own | default .Values.monitoring.existingSecret }}
+{{- $labels := .Values.monitoring.labels }}
+{{- if and $own (not (include "crema.isOffline" .)) }}
+{{- $old := (lookup "v1" "Secret" .Release.Namespace $own).data | default dict }}
 {{- $password := get $old "password" | b64dec | default (randAlphaNum 40) }}
-{{- $labels := merge (dict "app" $name) .Values.monitoring.labels | toJson }}
 apiVersion: v1
 kind: Secret
-metadata:
-  name: {{ $name }}-metrics
-  labels: {{ $labels }}
+{{ include "crema.metadata" (dict "root" $ "name" $own "labels" $labels) }}
 data:
   user: {{ b64enc "metrics" }}
   password: {{ b64enc $password | quote }}
   users.acl: {{ printf "user metrics on #%s +info\n" (sha256sum $password) | b64enc }}
+{{- end }}
 ---
 apiVersion: monitoring.coreos.com/v1
 kind: PodMonitor
-metadata:
-  name: {{ $name }}
-  labels: {{ $labels }}
+{{ include "crema.metadata" (dict "root" $ "name" $name "labels" $labels) }}
 spec:
   selector:
     matchLabels:
@@ -30,8 +33,8 @@ spec:
       # A short incident stays in the metrics for one minute.
       interval: 15s
       basicAuth:
-        username: { name: {{ $name }}-metrics, key: user }
-        password: { name: {{ $name }}-metrics, key: password }
+        username: { name: {{ $secret }}, key: user }
+        password: { name: {{ $secret }}, key: password }
       {{- with .Values.monitoring.tlsConfig }}
       scheme: https
       tlsConfig: {{ toJson . }}
@@ -40,9 +43,7 @@ spec:
 ---
 apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule
-metadata:
-  name: {{ $name }}
-  labels: {{ $labels }}
+{{ include "crema.metadata" (dict "root" $ "name" $name "labels" $labels) }}
 spec: {{ fromYaml . | toJson }}
 {{- end }}
 {{- end }}

@@ -1,12 +1,11 @@
 {{- $name := include "crema.name" . -}}
+{{- $service := .Values.service | default dict -}}
+{{- $page := .Values.httpService | default dict -}}
 # DNS names for the nodes, with one A record per pod. Pods that are not ready are included, because nodes must find
 # each other to become ready.
 apiVersion: v1
 kind: Service
-metadata:
-  name: {{ $name }}-headless
-  labels:
-    app: {{ $name }}
+{{ include "crema.metadata" (dict "root" $ "name" (print $name "-headless")) }}
 spec:
   clusterIP: None
   publishNotReadyAddresses: true
@@ -25,18 +24,17 @@ spec:
 # For clients. Every node serves every key, so any pod that passes /servez will do.
 apiVersion: v1
 kind: Service
-metadata:
-  name: {{ $name }}
-  labels:
-    app: {{ $name }}
+{{ include "crema.metadata" (dict "root" $ "name" $name "labels" $service.labels "annotations" $service.annotations) }}
 spec:
+  {{- include "crema.fields" (omit $service "labels" "annotations" "port" "nodePort" "appProtocol") | replace "\n" "\n  " }}
   # A client gets a node in its own zone, if one is ready.
   trafficDistribution: PreferClose
   selector:
     app: {{ $name }}
   ports:
     - name: redis
-      port: 6379
+      port: {{ $service.port | default 6379 }}
+      {{- include "crema.fields" (pick $service "nodePort" "appProtocol") | replace "\n" "\n      " }}
       targetPort: redis
       protocol: TCP
     # Redis Cluster clients start here, then follow redirects to pods. They must run inside the Kubernetes cluster.
@@ -49,3 +47,20 @@ spec:
       port: {{ splitList ":" . | last }}
       protocol: TCP
     {{- end }}
+---
+# The live page and the API for operators. It is apart, so that a load balancer for clients does not expose it.
+apiVersion: v1
+kind: Service
+{{ include "crema.metadata" (dict "root" $ "name" (print $name "-http") "labels" $page.labels "annotations" $page.annotations) }}
+spec:
+  {{- include "crema.fields" (omit $page "labels" "annotations" "port" "nodePort" "appProtocol") | replace "\n" "\n  " }}
+  # The plots of the page come from one node.
+  sessionAffinity: ClientIP
+  selector:
+    app: {{ $name }}
+  ports:
+    - name: http
+      port: {{ $page.port | default 8080 }}
+      {{- include "crema.fields" (pick $page "nodePort" "appProtocol") | replace "\n" "\n      " }}
+      targetPort: http
+      protocol: TCP

@@ -1,10 +1,10 @@
 {{- $name := include "crema.name" . -}}
+{{- $metrics := include "crema.metricsSecret" . -}}
+{{- $settings := mergeOverwrite (include "crema.settings" . | fromYaml) .Values.settings -}}
+{{- include "crema.checkDisk" (dict "root" . "maxMemory" $settings.max_memory) -}}
 apiVersion: apps/v1
 kind: StatefulSet
-metadata:
-  name: {{ $name }}
-  labels:
-    app: {{ $name }}
+{{ include "crema.metadata" (dict "root" $ "name" $name "annotations" .Values.workloadAnnotations) }}
 spec:
   serviceName: {{ $name }}-headless
   replicas: {{ .Values.replicas }}
@@ -21,39 +21,48 @@ spec:
     matchLabels:
       app: {{ $name }}
   template:
-    metadata:
-      labels:
-        app: {{ $name }}
-      {{- /* A new password restarts the pods. So few digits cannot confirm a guess. */}}
-      {{- $password := dict "crema/password" (sha256sum .Values.auth.password | trunc 4) }}
-      {{- with merge (empty .Values.auth.password | ternary dict $password) .Values.podAnnotations }}
-      annotations: {{ toJson . }}
-      {{- end }}
+    {{- $annotations := deepCopy (.Values.podAnnotations | default dict) }}
+    {{- /* A new password restarts the pods. So few digits cannot confirm a guess. */}}
+    {{- with .Values.auth.password }}
+    {{- $_ := set $annotations "crema/password" (sha256sum . | trunc 4) }}
+    {{- end }}
+    {{- include "crema.metadata" (dict "root" . "labels" .Values.podLabels "annotations" $annotations) | nindent 4 }}
     spec:
+      automountServiceAccountToken: {{ (.Values.serviceAccount).automount | default false }}
+      {{- include "crema.fields" (dict "serviceAccountName" (include "crema.serviceAccount" .) "initContainers" .Values.extraInitContainers) | replace "\n" "\n      " }}
       {{- include "crema.pod" . | nindent 6 }}
+      volumes:
+        {{- include "crema.volumes" . | nindent 8 }}
+        {{- range .Values.extraVolumes }}
+        - {{ toJson . }}
+        {{- end }}
         # For `crema import`.
         - name: tmp
           emptyDir: {}
-        {{- if .Values.monitoring.enabled }}
+        {{- if $metrics }}
         - name: metrics
           secret:
-            secretName: {{ $name }}-metrics
+            secretName: {{ $metrics }}
             defaultMode: 0440
         {{- end }}
       # A stop usually takes little more than 5 s. But preStop waits while the other nodes need this one, and this is
-      # the time that you have to repair them: one day.
-      terminationGracePeriodSeconds: 86400
+      # the time that you have to repair them. Afterwards the cluster pauses until this pod is back, or loses data in memory.
+      terminationGracePeriodSeconds: {{ .Values.terminationGracePeriodSeconds | default (ternary 3600 86400 .Values.storage.onDisk) | int }}
+      {{- $affinity := deepCopy (.Values.affinity | default dict) }}
       {{- if .Values.onePerMachine }}
+      {{- $apart := $affinity.podAntiAffinity | default dict }}
+      {{- $rule := dict "topologyKey" "kubernetes.io/hostname" "labelSelector" (dict "matchLabels" (dict "app" $name)) }}
+      {{- $key := "requiredDuringSchedulingIgnoredDuringExecution" }}
+      {{- $_ := set $affinity "podAntiAffinity" (set $apart $key (append (get $apart $key | default list) $rule)) }}
+      {{- end }}
+      {{- with $affinity }}
       affinity:
-        podAntiAffinity:
-          # If two of three nodes were on one machine, its failure would stop the cluster.
-          requiredDuringSchedulingIgnoredDuringExecution:
-            - topologyKey: kubernetes.io/hostname
-              labelSelector:
-                matchLabels:
-                  app: {{ $name }}
+        {{- toYaml . | nindent 8 }}
       {{- end }}
       topologySpreadConstraints:
+        {{- range .Values.topologySpreadConstraints }}
+        - {{ toJson . }}
+        {{- else }}
         - topologyKey: topology.kubernetes.io/zone
           maxSkew: 1
           # Prefer a node in the wrong zone to a pending pod.
@@ -61,13 +70,19 @@ spec:
           labelSelector:
             matchLabels:
               app: {{ $name }}
+        {{- end }}
       containers:
         - {{ include "crema.container" . | indent 10 | trim }}
+          volumeMounts:
+            {{- include "crema.mounts" . | nindent 12 }}
+            {{- range .Values.extraVolumeMounts }}
+            - {{ toJson . }}
+            {{- end }}
             - name: data
               mountPath: /var/lib/crema
             - name: tmp
               mountPath: /tmp
-            {{- if .Values.monitoring.enabled }}
+            {{- if $metrics }}
             - name: metrics
               mountPath: /etc/crema/metrics
               readOnly: true
@@ -98,8 +113,13 @@ spec:
               valueFrom:
                 fieldRef:
                   fieldPath: metadata.labels['topology.kubernetes.io/zone']
-            {{- $settings := mergeOverwrite (include "crema.settings" . | fromYaml) .Values.settings }}
             {{- include "crema.variables" $settings | trim | nindent 12 }}
+            {{- range $key, $value := .Values.env }}
+            {{- if hasPrefix "CREMA_" $key }}
+            {{- fail (printf "env.%s is a setting: write settings.%s" $key (trimPrefix "CREMA_" $key | lower)) }}
+            {{- end }}
+            - { name: {{ quote $key }}, value: {{ kindIs "string" $value | ternary $value (toJson $value) | toJson }} }
+            {{- end }}
           ports:
             - name: memberlist
               containerPort: 8001
@@ -146,18 +166,25 @@ spec:
             failureThreshold: 2
           lifecycle:
             # First waits until every shard has a majority of ready nodes without this one. The node works meanwhile.
+            # The wait ends if the Service is gone, as after `helm uninstall`. The probe gives a hung node up within its timeout.
             # The pause is for Services, which send new connections to a deleted pod for a short time. After SIGTERM,
             # Crema transfers its leaders itself.
             preStop:
               exec:
-                command: ["sh", "-c", "crema probe stop --wait; sleep 5"]
+                command:
+                  - sh
+                  - -c
+                  - |-
+                    gone() { ! getent hosts {{ $name }}-headless && {{ include "crema.dnsWorks" . }}; }
+                    until gone && sleep 2 && gone && sleep 2 && gone; do
+                      timeout 45 crema probe stop --wait
+                      [ $? = 124 ] || break
+                    done; sleep 5
           resources:
-            requests:
-              cpu: {{ quote .Values.cpu }}
-              memory: {{ int .Values.memoryMi }}Mi
-            # There is no CPU limit, because a throttled node would miss heartbeats.
-            limits:
-              memory: {{ int .Values.memoryMi }}Mi
+            {{- include "crema.resources" . | nindent 12 }}
+        {{- range .Values.extraContainers }}
+        - {{ toJson . }}
+        {{- end }}
   # Kubernetes keeps these volumes when pods are deleted or the StatefulSet is scaled down.
   volumeClaimTemplates:
     - metadata:

@@ -1,0 +1,91 @@
+"""What `helm template` makes of the chart's values. Needs helm in the PATH."""
+
+import json
+import subprocess
+from pathlib import Path
+
+import pytest
+import yaml
+
+CHART = Path(__file__).parents[2] / "deploy/helm/crema"
+USUAL = yaml.safe_load((Path(__file__).parent / "usual-values.yaml").read_text())
+
+
+class Refused(Exception):
+    pass
+
+
+def render(values, *flags):
+    text = values if isinstance(values, str) else json.dumps(values)
+    done = subprocess.run(["helm", "template", "crema", CHART, "-f", "-", *flags], input=text, capture_output=True, text=True, check=False)
+    if done.returncode:
+        raise Refused(done.stderr)
+    found = [item for item in yaml.safe_load_all(done.stdout) if item]
+    by_name = {f"{item['kind']}/{item['metadata']['name']}": item for item in found}
+    assert len(by_name) == len(found)
+    return by_name
+
+
+def pod_of(item):
+    return item["spec"]["template"]["spec"]
+
+
+def variables(item):
+    return {variable["name"]: variable.get("value") for variable in pod_of(item)["containers"][0]["env"]}
+
+
+def test_the_usual_values_reach_their_places():
+    found = render(USUAL)
+    nodes, service = found["StatefulSet/stage"], found["Service/stage"]["spec"]
+    pod, labels = pod_of(nodes), nodes["spec"]["template"]["metadata"]["labels"]
+    assert all(item["metadata"]["labels"]["team"] == "shop" for item in found.values())
+    assert labels.items() >= {"app": "stage", "tier": "cache", "app.kubernetes.io/instance": "crema"}.items()
+    assert nodes["spec"]["selector"]["matchLabels"] == service["selector"] == {"app": "stage"}
+    assert (service["type"], service["ports"][0]["port"], found["Service/stage-http"]["spec"].get("type")) == ("NodePort", 6380, None)
+    assert pod["containers"][0]["resources"]["requests"] == {"cpu": "500m", "memory": "1.5Gi"}
+    assert variables(nodes).items() >= {"CREMA_MAX_MEMORY": "1152mb", "CREMA_INITIAL_MEMBERS": "1", "LARGE": "10000000"}.items()
+    assert pod["affinity"].keys() == {"nodeAffinity", "podAntiAffinity"}
+    assert (pod["securityContext"]["runAsUser"], pod["securityContext"]["runAsNonRoot"]) == (1000730000, True)
+    assert pod["containers"][0]["securityContext"]["readOnlyRootFilesystem"] is False
+    assert (pod["priorityClassName"], pod["serviceAccountName"], pod["imagePullSecrets"]) == ("system-cluster-critical", "stage", [{"name": "registry"}])
+    assert found["NetworkPolicy/stage"]["spec"]["ingress"][1:] == USUAL["networkPolicy"]["ingress"]
+
+
+def test_two_runs_render_the_same():
+    values = {"monitoring": {"enabled": True}, "auth": {"password": "p"}}
+    assert render(values) == render(values)
+
+
+def test_openshift_chooses_the_ids():
+    assert "10001" not in json.dumps(render({}, "--api-versions=security.openshift.io/v1"))
+
+
+def test_an_empty_value_is_the_default_or_an_error_that_names_it():
+    default = render({})
+    for key, value in yaml.safe_load((CHART / "values.yaml").read_text()).items():
+        for inner in [None, *(value if isinstance(value, dict) else [])]:
+            try:
+                assert render({key: inner and {inner: None}}) == default, (key, inner)
+            except Refused as error:
+                assert "schema" in str(error) and (inner or key) in str(error)
+
+
+@pytest.mark.parametrize("values, reason", [
+    ("memoryMi: 24576", "needs disks of 73Gi"),
+    ("resources: {limits: {memory: 4Gi}}", "needs disks of 13Gi"),
+    ("settings: {max_memory: 2gb}", "needs disks of 9Gi"),
+    ("resources: {requests: {memory: 128Mi}}", "at least 256Mi"),
+    ("storage: {size: large}", "not a size"),
+    ("env: {CREMA_MAX_MEMORY: 9gb}", "settings.max_memory"),
+    ("replicas: 2", "replicas"),
+    ("{monitoring: {enabled: true}, settings: {acl_file: /users}}", "monitoring.existingSecret"),
+    ("tls: {requireClientCertificate: true}", "tls.secretName"),
+])
+def test_a_harmful_value_is_refused(values, reason):
+    with pytest.raises(Refused, match=reason):
+        render(values)
+
+
+@pytest.mark.parametrize("storage", [{"size": "73Gi"}, {"size": "0.1T"}, {"checkSize": False}, {"onDisk": False}])
+def test_much_memory_works_with_a_large_disk_or_none(storage):
+    assert variables(render({"memoryMi": 24576, "storage": storage})["StatefulSet/crema"])["CREMA_MAX_MEMORY"] == "18432mb"
