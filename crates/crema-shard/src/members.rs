@@ -147,6 +147,12 @@ impl Members {
         self.outgoing.iter().filter(|o| !self.voters.iter().any(|v| v.id == o.id))
     }
 
+    fn voters_without(&self, ids: &[Option<ReplicaId>]) -> Vec<Member> {
+        // LLVM 21 would copy a loop that searches the array for each combination of its options, which takes very long.
+        let ids = Vec::from_iter(ids.iter().flatten());
+        self.voters.iter().filter(|voter| !ids.contains(&&voter.id)).copied().collect()
+    }
+
     /// Whether it has a vote.
     pub fn is_voter(&self, id: ReplicaId) -> bool {
         self.voting().any(|v| v.id == id)
@@ -177,9 +183,7 @@ impl Members {
             ConfChangeKind::Demote(ids) if ids[0].is_none() || !ids.iter().flatten().all(|id| self.is_voter(*id)) => {
                 Some("no voter")
             }
-            ConfChangeKind::Demote(ids) if self.voters.iter().all(|v| ids.contains(&Some(v.id))) => {
-                Some("the last voter")
-            }
+            ConfChangeKind::Demote(ids) if self.voters_without(&ids).is_empty() => Some("the last voter"),
             ConfChangeKind::Swap { demote, .. } if !self.is_voter(demote) => Some("no voter"),
             ConfChangeKind::AddLearner(m) if self.get(m.id).is_some() => Some("the replica is already a member"),
             // Ids ascend: this replica was a member before, or was skipped, and must not return.
@@ -222,7 +226,7 @@ impl Members {
             }
             ConfChangeKind::Demote(ids) => {
                 self.outgoing.clone_from(&self.voters);
-                self.voters.retain(|v| !ids.contains(&Some(v.id)));
+                self.voters = self.voters_without(&ids);
             }
         }
         self.voters.sort_by_key(|v| v.id);
