@@ -11,7 +11,7 @@
 use crate::message::{Request, RequestBody, Ticket};
 use crema_core::mutant::{Mutant, planted};
 use crema_core::{MonoTime, NodeId, Now, ShardId, WallTime};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// Clients seldom give up sooner.
@@ -138,13 +138,20 @@ impl AgeOrder {
             .min()
     }
 
-    /// Later writes stay, if they have found a further late opening.
+    /// Writes that have found a further late opening stay, unless they are older than one that goes.
     fn take_due(&mut self, shard: ShardId) -> Vec<(MonoTime, Ticket, Request)> {
         let mut writes = self.held.remove(&shard).map_or_else(Vec::new, |held| held.writes);
         let first_waiting = writes.iter().position(|(arrival, ..)| self.awaits_session(shard, *arrival));
         if let Some(first) = first_waiting.filter(|_| self.held_bytes <= MAX_HELD_BYTES) {
-            let rest = Held::until(writes[first].0);
-            self.held.insert(shard, Held { writes: writes.split_off(first), ..rest });
+            let (newest, mut staying) =
+                (writes[..first].iter().filter_map(|(.., write)| received_at(write)).max(), BTreeSet::new());
+            let rest = Vec::from_iter(writes.extract_if(first.., |(_, ticket, write)| {
+                staying.extend((received_at(write) >= newest).then_some(ticket.origin));
+                staying.contains(&ticket.origin)
+            }));
+            if let Some(&(arrival, ..)) = rest.first() {
+                self.held.insert(shard, Held { writes: rest, ..Held::until(arrival) });
+            }
         }
         writes
     }
@@ -209,9 +216,13 @@ mod tests {
         [3, 4].into_iter().for_each(|node| assert!(passes(&mut order, node, RequestBody::OpenSession, 140)));
         assert!(!passes(&mut order, 1, write(190), 190));
         order.answered(SHARD, ticket(2), at(200).mono);
+        assert!(!passes(&mut order, 2, write(100), 202));
         order.answered(SHARD, ticket(3), at(205).mono);
         assert_eq!(order.next_due(), Some(at(210).mono));
-        assert_eq!(order.release(NodeId(1), at(210).mono).len(), 1);
+        assert_eq!(
+            Vec::from_iter(order.release(NodeId(1), at(210).mono).into_iter().map(|(_, due)| due.body)),
+            [100, 130].map(write)
+        );
         order.answered(SHARD, ticket(4), at(300).mono);
         assert_eq!([305, 310].map(|ms| order.release(NodeId(1), at(ms).mono).len()), [0, 1]);
     }
