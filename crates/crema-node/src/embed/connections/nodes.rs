@@ -120,7 +120,7 @@ impl Nodes {
     }
 
     /// The error names the address. Its kind is `PermissionDenied` if another attempt cannot help.
-    pub(super) async fn open(&self, address: usize) -> io::Result<Connection> {
+    pub(super) async fn open(&self, address: usize, until: Instant) -> io::Result<Connection> {
         let (host, port) = &self.target.addrs[address];
         let named = |error: io::Error| io::Error::new(error.kind(), format!("{host}:{port}: {error}"));
         let began = Instant::now();
@@ -131,6 +131,7 @@ impl Nodes {
             if probe.as_mut().is_some_and(|probe| !probe.is_closed()) {
                 break;
             }
+            let patience = patience.min(until.saturating_duration_since(Instant::now()) / 4);
             // The node may have no room for a further client, or the next one may hang.
             let Ok(Ok(further)) = timeout(patience, dial(&self.target, address)).await else { break };
             *probe = Some(Probe::new(std::mem::replace(&mut connection, further)));

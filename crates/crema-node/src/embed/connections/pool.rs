@@ -219,7 +219,7 @@ impl Connections {
         let attempts = async {
             for attempt in 1.. {
                 let address = nodes.choose();
-                match nodes.open(address).await.inspect_err(|_| self.failed(address)) {
+                match nodes.open(address, until).await.inspect_err(|_| self.failed(address)) {
                     Ok(connection) => return Some(connection),
                     Err(error) => errors.push(error),
                 }
