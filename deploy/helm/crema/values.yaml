@@ -28,7 +28,7 @@ storage:
   onDisk: true
   # At least three times the memory of a pod, plus 1Gi.
   size: 8Gi
-  # Set it to false after you have expanded the volumes. Those of new pods have `size` again.
+  # Set it to false after you have expanded the volumes. New pods still get volumes of `size`.
   checkSize: true
   className: ""
 
@@ -49,6 +49,7 @@ tls:
   # and *.NAME-headless.NAMESPACE.svc.cluster.local.
   secretName: ""
   # Clients need a certificate from its ca.crt. The jobs of the chart show tls.crt, which must allow client authentication.
+  # Give Prometheus one in monitoring.tlsConfig.
   requireClientCertificate: false
 
 backup:
@@ -101,7 +102,7 @@ httpService:
   annotations: {}
 
 # `enabled: true` closes the ports between the nodes to other pods. With rules in `ingress` or `egress`, only those
-# connections work, and those of the cluster itself. It also takes labels and annotations.
+# connections work, and those of the cluster itself. It also takes labels and annotations. Each key turns it on.
 networkPolicy: {}
 
 # For a role that may use the bucket.
