@@ -182,6 +182,11 @@ async function testKeys(browser, page) {
   });
   await check("a key opens by its name, with its lines and its JSON", async () => {
     await page.getByRole("link", { name: "Keys" }).click();
+    await send(nodes[1], ["SET many v", "SET many: v", "SET man v"]);
+    for (const name of ["many", "many:", "man"]) {
+      const first = await page.evaluate(async (name) => (await fetch(`v1/keys?prefix=${name}`)).json(), name);
+      assert.equal(first.keys.filter((key) => key.name === name).length, 1, name);
+    }
     await send(nodes[1], ['SET v:lines "a\\r\\nb"', `SET v:json '{"id":12345678901234567890,"a":[],"b":["x,{"]}'`]);
     assert.deepEqual(await allPages(page, "v:lines"), [["a\nb"]]);
     const json = '{\n  "id": 12345678901234567890,\n  "a": [],\n  "b": [\n    "x,{"\n  ]\n}';

@@ -81,6 +81,12 @@ fn for_each(client: &mut Client, command: &str, keys: &[Vec<u8>]) -> io::Result<
     replies.into_iter().map(|reply| if is_about_key(&reply) { Ok(reply) } else { reply.checked() }).collect()
 }
 
+/// The name, if it is that of a key of this type, which the user may read.
+fn key_named(client: &mut Client, name: Vec<u8>, kind: Option<&str>) -> io::Result<Option<Vec<u8>>> {
+    let fits = |found: &[u8]| found != b"none" && kind.is_none_or(|kind| found.eq_ignore_ascii_case(kind.as_bytes()));
+    Ok((!name.is_empty() && text(&client.call(&[b"TYPE", &name])?).is_some_and(fits)).then_some(name))
+}
+
 /// Shows the keys that fit the query to `take`, which returns whether it has enough. Returns the next cursor.
 fn scan(client: &mut Client, query: &Query, mut take: impl FnMut(&[u8], KeyRow) -> bool) -> io::Result<Option<String>> {
     let (kind, expires) = (query.get::<String>("type")?, query.get::<bool>("expires")?);
@@ -89,10 +95,14 @@ fn scan(client: &mut Client, query: &Query, mut take: impl FnMut(&[u8], KeyRow) 
     let pattern = Vec::from_iter(query.bytes("prefix").into_iter().flat_map(escaped).chain([b'*']));
     let (mut cursor, until) = (query.get::<u64>("cursor")?.unwrap_or(0).to_string(), clock::mono().after(SCAN_TIME));
     select(client, query)?;
+    // Among many keys, the scan would need long to reach the one with this very name. So it comes first.
+    let named = key_named(client, query.bytes("prefix"), kind.as_deref())?;
     loop {
         let mut words = vec![b"SCAN", cursor.as_bytes(), b"MATCH", &pattern, b"COUNT", SCAN_COUNT];
         words.extend(kind.iter().flat_map(|kind| [b"TYPE", kind.as_bytes()]));
         let (next, mut keys) = client.call(&words)?.page()?;
+        keys.retain(|key| Some(key) != named.as_ref());
+        keys.extend(named.clone().filter(|_| cursor == "0"));
         if !part.is_empty() {
             let values = for_each(client, &format!("GETRANGE KEY 0 {}", MAX_TEXT_BYTES - 1), &keys)?;
             let mut values = values.iter().map(|value| text(value).unwrap_or_default());

@@ -56,9 +56,8 @@ const requests = new Map();
  * @param {string} path
  * @param {Record<string, string>} fields
  * @param {string} place
- * @param {boolean} [mayBeAbsent] Then only a success changes `place`.
  */
-async function ask(path, fields, place, mayBeAbsent) {
+async function ask(path, fields, place) {
   requests.get(path)?.abort();
   const request = new AbortController();
   requests.set(path, request);
@@ -70,7 +69,7 @@ async function ask(path, fields, place, mayBeAbsent) {
   } catch {
     // The first reason holds.
   }
-  if (request.signal.aborted || mayBeAbsent) return null;
+  if (request.signal.aborted) return null;
   page.$(place).hidden = false;
   page.show(page.$(place), page.empty("This has failed", reason));
   return null;
@@ -106,6 +105,7 @@ async function findKeys() {
   ]);
   const none = found.cursor ? empty("No key so far", "The search has seen only a part of the keys.") : empty("No key fits", "");
   show($("key-list"), keys ?? none);
+  if (found.keys.some((key) => key.name === search.fields.prefix)) openValue(search.fields.prefix);
 }
 
 async function countPrefixes() {
@@ -170,14 +170,14 @@ function formatted(pages, isWhole) {
 
 /**
  * Opens the first page of a value, or the one after `earlier`.
- * @type {(name: string, earlier?: Value[], mayBeAbsent?: boolean) => Promise<void>}
+ * @type {(name: string, earlier?: Value[]) => Promise<void>}
  */
-async function openValue(name, earlier = [], mayBeAbsent = false) {
+async function openValue(name, earlier = []) {
   const cursor = earlier.at(-1)?.cursor ?? "";
   // A page with too large elements comes without rows.
   for (const count of ["100", "10", "1"]) {
     /** @type {Value?} */
-    const value = await ask("keys/value", { db: search.fields.db, name, cursor, count }, "value", mayBeAbsent);
+    const value = await ask("keys/value", { db: search.fields.db, name, cursor, count }, "value");
     if (!value) return;
     if (value.rows.length > 0 || value.complete || count === "1") return showValue(name, [...earlier, value]);
   }
@@ -220,8 +220,6 @@ function searchKeys() {
   search = newSearch(fieldsOf("key-search"));
   page.$("key-results").hidden = false;
   page.show(page.$("key-list"), page.empty("Searching", ""));
-  // Among many keys, a scan would need long to reach the one with this name.
-  if (search.fields.prefix) openValue(search.fields.prefix, [], true);
   findKeys();
   countPrefixes();
 }
