@@ -37,6 +37,7 @@ LOADS = [
     "sadd t m:K | sismember t m:K | sadd t:K F F | smembers t:K | spop t:K | pfadd p:F K | setbit b:F K 1 | geoadd g F F m:K",
     "xadd x maxlen ~ 5000 * f V | xreadgroup group g c:F count 2 noack streams x > | xrevrange x + - count 5 | publish c:F V",
     "multi ; incr n:K ; hset h:K g V ; exec | eval return(redis.call('incr',KEYS[1])+#redis.call('hgetall',KEYS[2])) 2 n:K h:K",
+    'json.set j:K $ {"id":7,"tags":["a","b"],"user":{"name":"Ada","score":1.5}} | json.get j:K | json.get j:K $.user.name',
     "set big:F L | get big:F | ping",
 ]
 

@@ -523,7 +523,9 @@ fn examples() -> Examples {
     // Every event that decodes.
     let event = |code: u8| Some(postcard::take_from_bytes::<Event>(&[code]).ok()?.0);
     let events = (0..).map_while(event).map(|event| KeyEvent { db: 3, event, key: b"key" });
-    let (of_cross_shard_jobs, others) = events.partition(|event| event.event as u8 >= Event::Prepared as u8);
+    let (of_documents, events): (_, Vec<_>) = events.partition(|event| event.event as u8 >= Event::JsonSet as u8);
+    let (of_cross_shard_jobs, others) =
+        events.into_iter().partition(|event| event.event as u8 >= Event::Prepared as u8);
     let events = |changes| EventBatch { changes, ..EventBatch::empty(POSITION, true) };
     let set = KeyEvent { db: 3, event: Event::Set, key: b"key" };
     let with_author = EventBatch { authors: vec![(0, Some(AUTHOR)), (1, None)], ..events(vec![set; 2]) };
@@ -532,6 +534,7 @@ fn examples() -> Examples {
         [
             ("every kind", events(others)),
             ("of wide jobs", events(of_cross_shard_jobs)),
+            ("of documents", events(of_documents)),
             ("with an author", with_author),
         ],
         EventBatch::encode,

@@ -32,6 +32,8 @@ mod import;
 mod import_imitations;
 #[path = "process/import_sources.rs"]
 mod import_sources;
+#[path = "process/json.rs"]
+mod json;
 #[path = "process/kills.rs"]
 mod kills;
 #[path = "process/large.rs"]

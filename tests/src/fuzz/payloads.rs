@@ -1,4 +1,4 @@
-//! Restores mutated payloads of DUMP, and uses the keys.
+//! Restores mutated payloads of DUMP, and uses the keys. Also runs JSON commands with mutated texts and paths.
 
 use super::engine;
 use super::shard::{self, START};
@@ -23,6 +23,8 @@ const COMMANDS: &[&str] = &[
     "xdel k 1-1",
     "xtrim k maxlen 1",
     "xinfo groups k",
+    "json.numincrby k $..* 1",
+    "json.resp k",
 ];
 
 /// `None` if the parser refuses the command.
@@ -56,6 +58,39 @@ fn fuzzed_dump_payloads_are_refused_or_give_a_valid_key() {
                 }
                 for command in COMMANDS {
                     execute(&mut shard, &Vec::from_iter(command.split(' ').map(str::as_bytes))).expect(command);
+                }
+                Some(())
+            });
+        }
+    });
+}
+
+#[test]
+fn fuzzed_json_commands_change_nothing_or_leave_valid_json() {
+    let requests = include_str!("../../golden/logs/requests/json.txt").lines().filter(|line| line.starts_with("json."));
+    let requests = Vec::from_iter(requests.map(|line| Vec::from_iter(line.split(' ').map(str::as_bytes))));
+    let (words, long) = (requests.concat(), format!(r#"[{{"s":"{}"}},1]"#, "x".repeat(2_000)));
+    engine::run(100, move |case| {
+        let shard = &mut shard::empty();
+        shard::apply(shard, &encode_open_session(START, Incarnation(1))).unwrap();
+        shard::apply(shard, &encode_use_version(START, LogVersion::NEWEST)).unwrap();
+        execute(shard, &requests[0]);
+        if case.one_in(2) {
+            execute(shard, &[b"json.set", b"j", b"$.a", long.as_bytes()]);
+        }
+        for _ in 0..40 {
+            let (valid, before) = (case.pick(&requests), shard.table().digest());
+            let at = (2 + case.below(2)).min(valid.len() - 1);
+            let input = case.mutate(valid[at], &words);
+            case.read(&input, |word| {
+                if execute(shard, &[&valid[..at], &[word], &valid[at + 1..]].concat())?.is_error() {
+                    assert_eq!(shard.table().digest(), before, "after an error");
+                    return None;
+                }
+                if let Some(Reply::Encoded(reply)) = execute(shard, &[b"json.get", b"j"])
+                    && let Some(resp::read::Item::Bulk(text)) = resp::read::first(&reply)
+                {
+                    serde_json::from_slice::<serde_json::Value>(text).unwrap();
                 }
                 Some(())
             });

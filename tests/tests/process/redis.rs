@@ -76,13 +76,15 @@ fn keys_access_and_categories_are_those_of_redis() {
 }
 
 /// Commands that work, but not as in Redis.
-const DIFFERENT: [(&str, &str); 13] = [
+const DIFFERENT: [(&str, &str); 15] = [
     ("acl|load", "refused: SIGHUP reads the file"),
     ("acl|save", "does nothing, because each change is stored; an error without `data_dir`"),
     ("bgsave lastsave save", "concerns a [backup](backups.md) of the cluster in this node's `backup_dir`"),
     ("sync replconf", "only for a [backup](backups.md), and not for replicas"),
     ("client|no-evict client|no-touch asking readonly readwrite", "accepted without effect"),
     ("hotkeys", "another command, which needs no start"),
+    ("json.debug|memory", "counts the compact text"),
+    ("json.valkey", "only Crema has it, for [imports](json.md#moving-documents)"),
     ("lmovem", "as in Redis 8.10, but there is no `BLMOVEM`"),
     ("memory|stats", "fewer fields"),
     ("object|encoding", "lists and sets are never a `listpack`"),
@@ -96,7 +98,7 @@ const DIFFERENT: [(&str, &str); 13] = [
 const MISSING: [(&str, &str); 10] = [
     ("ar", "arrays are no type of Crema"),
     ("v", "vector sets are no type of Crema"),
-    ("module", "Crema has no modules"),
+    ("module", "Crema loads no modules"),
     ("cluster| failover replicaof slaveof trimslots", "Crema places its shards itself"),
     ("psync restore-asking", "for the replication of Redis"),
     ("bgrewriteaof config|rewrite", "Crema stores each change itself"),
@@ -126,7 +128,8 @@ fn the_page_of_commands_has_the_state_of_each_command_of_redis() {
         let state = match (table::named(name.as_bytes()), note(&DIFFERENT, &|known| known == name)) {
             (None, _) => format!("**missing**: {}", note(&MISSING, &|start| name.starts_with(start)).expect(name)),
             (Some(_), Some(note)) => format!("**differs**: {note}"),
-            (Some(_), None) if !is_in_redis => "works; not in Redis".to_owned(),
+            // The server of the tests has no modules.
+            (Some(row), None) if !is_in_redis && row.group != "json" => "works; not in Redis".to_owned(),
             (Some(row), None) => format!("works ({})", row.group),
         };
         same.entry(state).or_default().push(shown);

@@ -252,13 +252,14 @@ fn http_has_the_same_users() {
 }
 
 /// Their names have one length. The first is absent.
-const SECRETS: [&str; 7] = ["secret0", "secret1", "secret2", "secret3", "secret4", "secret5", "secret6"];
+const SECRETS: [&str; 8] = ["secret0", "secret1", "secret2", "secret3", "secret4", "secret5", "secret6", "secret7"];
 const FILL: &str = "set secret1 HIDDEN -> OK
     rpush secret2 HIDDEN -> 1
     hset secret3 f HIDDEN -> 1
     sadd secret4 HIDDEN -> 1
     zadd secret5 1 HIDDEN -> 1
     xadd secret6 1 f HIDDEN -> 1-0
+    json.set secret7 $ {\"a\":[\"HIDDEN\"]} -> OK
     xgroup create secret6 g 0 -> OK";
 /// What the golden requests have only in their own notation, or not with a pattern.
 const FURTHER: &str = "hmset h f v\nrestore k 0 payload\nrpush digits 1 2 3\nsort digits by x get x store sorted\nsort_ro digits by nosort get x";

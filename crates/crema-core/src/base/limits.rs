@@ -64,6 +64,19 @@ pub(crate) const MAX_PAGE_BYTES: usize = PLAIN_REPLY_BYTES / 2;
 /// Most records that one entry removes.
 pub const MAX_VICTIMS: usize = 4096;
 
+/// Most levels of arrays and objects in a JSON document: one more than in Redis, as in valkey-json.
+pub const MAX_JSON_DEPTH: usize = 128;
+pub(crate) const MAX_JSON_PATH_BYTES: usize = 256 * 1024;
+/// Most levels of filters and parentheses in a path, and of the parts of a regular expression.
+pub(crate) const MAX_JSON_PATH_NESTING: usize = 64;
+pub(crate) const MAX_REGEX_BYTES: usize = 8 * 1024;
+/// Most matches of a command in a small document.
+pub(crate) const JSON_MATCHES: usize = 256 * 1024;
+/// Most work of a command on a small document: about half a second.
+pub(crate) const JSON_WORK: usize = 32 * 1024 * 1024;
+/// Each byte of the document and the arguments allows so much more.
+pub(crate) const JSON_WORK_PER_BYTE: usize = 32;
+
 /// What one request may spend.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Allowance {

@@ -22,11 +22,14 @@ impl ValueType {
     pub const SORTED_SET: ValueType = ValueType(5);
     /// A stream.
     pub const STREAM: ValueType = ValueType(6);
+    /// A JSON document.
+    pub const JSON: ValueType = ValueType(7);
 
     /// The types that a key can have, by their codes.
-    pub const ALL: [ValueType; 6] = [Self::STRING, Self::LIST, Self::HASH, Self::SET, Self::SORTED_SET, Self::STREAM];
+    pub const ALL: [ValueType; 7] =
+        [Self::STRING, Self::LIST, Self::HASH, Self::SET, Self::SORTED_SET, Self::STREAM, Self::JSON];
 
-    const NAMES: [&str; 7] = ["none", "string", "list", "hash", "set", "zset", "stream"];
+    const NAMES: [&str; 8] = ["none", "string", "list", "hash", "set", "zset", "stream", "ReJSON-RL"];
 
     /// As in the reply of TYPE.
     pub fn name(self) -> Option<&'static str> {
@@ -48,12 +51,12 @@ impl ValueType {
     }
 
     pub(crate) fn of_collection(code: u8) -> Option<Self> {
-        (Self::LIST.0..=Self::STREAM.0).contains(&code).then_some(ValueType(code))
+        (Self::LIST.0..=Self::JSON.0).contains(&code).then_some(ValueType(code))
     }
 }
 
 /// Keys and their accounted bytes, for each type of [`ValueType::ALL`].
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct TypeTotals(pub [(u64, u64); ValueType::ALL.len()]);
 
 impl std::iter::Sum for TypeTotals {

@@ -1,4 +1,4 @@
-//! The one structure behind hashes, lists, sets, sorted sets and streams. See `docs/design/collections.md`.
+//! The one structure behind hashes, lists, sets, sorted sets, streams and JSON documents. See `docs/design/collections.md`.
 //!
 //! ```text
 //!   small:  record = key, items, trailer            "flat"
@@ -37,17 +37,19 @@ pub(crate) enum Encoding {
     Skiplist,
     Quicklist,
     Stream,
+    Raw,
 }
 
 impl Encoding {
     /// Records store the position in this list.
-    const ALL: [(Encoding, &str); 6] = [
+    const ALL: [(Encoding, &str); 7] = [
         (Encoding::Listpack, "listpack"),
         (Encoding::Intset, "intset"),
         (Encoding::Hashtable, "hashtable"),
         (Encoding::Skiplist, "skiplist"),
         (Encoding::Quicklist, "quicklist"),
         (Encoding::Stream, "stream"),
+        (Encoding::Raw, "raw"),
     ];
 
     pub(crate) fn name(self) -> &'static str {
@@ -120,6 +122,7 @@ impl Collection {
             ValueType::LIST => Encoding::Quicklist,
             ValueType::SET => Encoding::Intset,
             ValueType::STREAM => Encoding::Stream,
+            ValueType::JSON => Encoding::Raw,
             _ => Encoding::Listpack,
         };
         let trailer = Trailer { kind, encoding, next_expiry: 0, flat_len: 0 };
@@ -149,6 +152,16 @@ impl Collection {
 
     pub(crate) fn tree(&self) -> Option<&Tree> {
         self.tree.as_ref()
+    }
+
+    /// Bytes of the encoded items.
+    pub(crate) fn item_bytes(&self) -> usize {
+        self.tree.as_ref().map_or(self.flat.len(), Tree::item_bytes)
+    }
+
+    /// The same with the overhead of a tree.
+    pub(crate) fn accounted_bytes(&self) -> u64 {
+        self.tree.as_ref().map_or(self.flat.len() as u64, Tree::accounted_bytes)
     }
 
     pub(crate) fn is_changed(&self) -> bool {
@@ -243,6 +256,12 @@ impl Collection {
                 self.trailer.flat_len -= ranks.len();
             }
         }
+    }
+
+    /// It is flat afterwards.
+    pub(crate) fn clear(&mut self) {
+        self.remove(0..usize::MAX);
+        self.tree = None;
     }
 
     fn limit(&self, ranks: Range<usize>) -> Range<usize> {

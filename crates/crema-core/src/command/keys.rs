@@ -183,7 +183,7 @@ pub(super) fn restore<'a>(call: &Command<'a>) -> Parsing<'a> {
     let restore = Restore { key, payload, expire, replace };
     // To check a collection is to build it, so only the replicas do that.
     match restore.payload {
-        [code, ..] if !flavour.has_type(*code) => {
+        [code, ..] if !flavour.reads(payload) => {
             Err(format!("Bad data format: Crema does not know the type {code}. Copy the value with commands").into())
         }
         [types::STRING, string @ ..] if declared_len(string) > Some(call.max_value_bytes()) => Err(too_long()),

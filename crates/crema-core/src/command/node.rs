@@ -5,7 +5,7 @@ use super::kinds::{Acl, Diagnostics, Kind, Script};
 use crate::syntax::{access::*, *};
 
 /// Each group in the documentation of Redis, and its rows.
-pub(super) const GROUPS: [(&str, &[Row]); 8] = [
+pub(super) const GROUPS: [(&str, &[Row]); 9] = [
     ("cluster", CLUSTER_ROWS),
     ("connection", CONNECTION_ROWS),
     ("server", SERVER_ROWS),
@@ -14,6 +14,7 @@ pub(super) const GROUPS: [(&str, &[Row]); 8] = [
     ("pubsub", PUBSUB_ROWS),
     ("stream", STREAM_ROWS),
     ("scripting", SCRIPTING_ROWS),
+    ("json", JSON_ROWS),
 ];
 
 const CALM: u32 = LOADING | STALE;
@@ -195,7 +196,7 @@ const SERVER_ROWS: &[Row] = &[
         "Forgets the long delays of all or the given kinds").tips(SUM_OF_NODES),
     container("module", "4.0.0", "Commands about modules"),
     help("module|help", "5.0.0"),
-    node(Cmd::ModuleList, "module|list", 2, ADMIN | NOSCRIPT, "4.0.0", "Always empty").tips(&[tip::VARYING_ORDER]),
+    node(Cmd::ModuleList, "module|list", 2, ADMIN | NOSCRIPT, "4.0.0", "The built-in modules").tips(&[tip::VARYING_ORDER]),
     container("slowlog", "2.2.12", "Commands about slow commands"),
     diagnostic(Diagnostics::SlowlogGet, "slowlog|get", -2, "2.2.12",
         "The newest entries: 10, the given number, or all with -1").tips(&[tip::ALL_NODES, tip::VARYING]),
@@ -269,6 +270,9 @@ const STREAM_ROWS: &[Row] = &[
     help("xgroup|help", "5.0.0"),
     help("xinfo|help", "5.0.0"),
 ];
+
+const JSON_ROWS: &[Row] =
+    &[container("json.debug", "8.0.0", "Commands that describe a document"), help("json.debug|help", "8.0.0")];
 
 #[rustfmt::skip]
 const SCRIPTING_ROWS: &[Row] = &[

@@ -136,6 +136,22 @@ pub enum Event {
     Prepared,
     /// The same for all keys.
     PreparedFlush,
+    JsonSet,
+    JsonMset,
+    JsonMerge,
+    JsonDel,
+    JsonClear,
+    JsonToggle,
+    JsonNumincrby,
+    JsonNummultby,
+    JsonNumpowby,
+    JsonStrappend,
+    JsonArrappend,
+    JsonArrinsert,
+    JsonArrpop,
+    JsonArrtrim,
+    /// JSON.DEL has deleted the key.
+    JsonDelKey,
 }
 
 impl Event {
@@ -213,13 +229,27 @@ impl Event {
             Event::XgroupDestroy => "xgroup-destroy",
             Event::XgroupCreateconsumer => "xgroup-createconsumer",
             Event::XgroupDelconsumer => "xgroup-delconsumer",
+            Event::JsonSet => "json.set",
+            Event::JsonMset => "json.mset",
+            Event::JsonMerge => "json.merge",
+            Event::JsonDel | Event::JsonDelKey => "json.del",
+            Event::JsonClear => "json.clear",
+            Event::JsonToggle => "json.toggle",
+            Event::JsonNumincrby => "json.numincrby",
+            Event::JsonNummultby => "json.nummultby",
+            Event::JsonNumpowby => "json.numpowby",
+            Event::JsonStrappend => "json.strappend",
+            Event::JsonArrappend => "json.arrappend",
+            Event::JsonArrinsert => "json.arrinsert",
+            Event::JsonArrpop => "json.arrpop",
+            Event::JsonArrtrim => "json.arrtrim",
         })
     }
 
     /// What watchers of the Rust API see.
     fn kind(self) -> Option<ChangeKind> {
         Some(match self {
-            Event::Deleted | Event::MoveFrom | Event::RenameFrom => ChangeKind::Deleted,
+            Event::Deleted | Event::MoveFrom | Event::JsonDelKey | Event::RenameFrom => ChangeKind::Deleted,
             Event::Evicted => ChangeKind::Evicted,
             Event::Expire | Event::Persist => ChangeKind::Expiry,
             Event::Expired => ChangeKind::Expired,

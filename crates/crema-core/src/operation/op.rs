@@ -110,6 +110,7 @@ impl<'a> Op<'a> {
         let of_content = match self {
             Op::Expire(expire) if expire.cond == ExpireCond::IfSomeAndLess => 3,
             Op::Restore(restore) if restore.has_template() => crate::version::REDIS_8_10_VERSION,
+            Op::Restore(restore) if super::rdb::types::is_document(restore.payload) => crate::version::JSON_VERSION,
             Op::Message(message) if message.is_large() => crate::version::LARGE_MESSAGE_VERSION,
             _ if self.longest_value() > PLAIN_VALUE_BYTES => crate::version::LARGE_VERSION,
             Op::Restore(restore) if !restore.is_string() => 6,

@@ -64,6 +64,10 @@ impl Scratch {
         self.resize(self.held.saturating_add(bytes as u64))
     }
 
+    pub(crate) fn free(&mut self, bytes: usize) {
+        self.held = self.held.saturating_sub(bytes as u64);
+    }
+
     /// As [`Scratch::hold`], with the new sum.
     #[inline]
     pub(crate) fn resize(&mut self, bytes: u64) -> Result<(), OpError> {

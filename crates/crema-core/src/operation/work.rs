@@ -10,6 +10,7 @@ use crate::error::OpError;
 pub(crate) struct Work {
     used: usize,
     max: usize,
+    withheld: usize,
     /// Of the present command.
     pub(crate) scratch: Scratch,
 }
@@ -20,7 +21,7 @@ impl Work {
     pub(crate) const BYTES_PER_UNIT: usize = 16;
 
     pub(crate) fn new(max: usize) -> Work {
-        Work { used: 0, max, scratch: Scratch::default() }
+        Work { used: 0, max, withheld: 0, scratch: Scratch::default() }
     }
 
     pub(crate) fn used(self) -> usize {
@@ -34,6 +35,19 @@ impl Work {
 
     pub(crate) fn left(self) -> usize {
         self.max.saturating_sub(self.used)
+    }
+
+    /// Leaves at most so many units, and withholds the others.
+    pub(crate) fn withhold_beyond(&mut self, units: usize) {
+        self.withheld = self.left().saturating_sub(units);
+        self.max -= self.withheld;
+    }
+
+    /// Up to so many withheld units. Returns whether there were any.
+    pub(crate) fn give_back(&mut self, units: usize) -> bool {
+        let units = units.min(self.withheld);
+        (self.max, self.withheld) = (self.max + units, self.withheld - units);
+        units > 0
     }
 
     /// Counts work that is done already, even beyond the limit.

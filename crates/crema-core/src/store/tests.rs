@@ -419,7 +419,7 @@ fn the_totals_of_types_follow_each_change() {
     ] {
         shard.run(command);
         let types = shard.machine.table().types().0;
-        assert_eq!(types.map(|(keys, _)| keys), [strings, lists, 0, 0, 0, 0], "{command}");
+        assert_eq!(types.map(|(keys, _)| keys), [strings, lists, 0, 0, 0, 0, 0], "{command}");
         assert!(types.iter().all(|(keys, bytes)| (*keys == 0) == (*bytes == 0)), "{command}");
         assert_eq!(types.iter().map(|(_, bytes)| bytes).sum::<u64>(), shard.machine.bytes(), "{command}");
     }

@@ -28,6 +28,10 @@ impl<'a> Args<'a> {
     pub fn get(&self, i: usize) -> &'a [u8] {
         self.ranges.get(i).map_or(&[], |(start, end)| &self.bytes[*start as usize..*end as usize])
     }
+    /// Only so many of them.
+    pub(crate) fn first(self, len: usize) -> Self {
+        Args { ranges: &self.ranges[..len], ..self }
+    }
     /// The arguments from `from` on.
     pub fn from(&self, from: usize) -> impl ExactSizeIterator<Item = &'a [u8]> + use<'a> {
         let bytes = self.bytes;

@@ -41,9 +41,9 @@ type Text = &'static str;
 
 /// The categories of commands, in the order of Redis.
 #[rustfmt::skip]
-pub const CATEGORIES: [Text; 21] = [
+pub const CATEGORIES: [Text; 22] = [
     "keyspace", "read", "write", "set", "sortedset", "list", "hash", "string", "bitmap", "hyperloglog", "geo", "stream",
-    "pubsub", "admin", "fast", "slow", "blocking", "dangerous", "connection", "transaction", "scripting",
+    "pubsub", "admin", "fast", "slow", "blocking", "dangerous", "connection", "transaction", "scripting", "json",
 ];
 
 impl<C: Copy> Row<C> {

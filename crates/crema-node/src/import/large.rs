@@ -23,6 +23,10 @@ fn unfinished_name(key: &Key) -> Vec<u8> {
     names.find(|name| slot_of(key.db, name) == slot).expect("the numbers reach all slots")
 }
 
+fn words<'w>(command: &'w str, key: &'w [u8]) -> Vec<&'w [u8]> {
+    command.split(' ').map(str::as_bytes).chain([key]).collect()
+}
+
 fn evicted() -> io::Error {
     io::Error::new(ErrorKind::Unsupported, "it was evicted before it was complete: raise max_memory, and try again")
 }
@@ -58,7 +62,7 @@ pub(crate) fn restore(cluster: &mut Cluster, key: &Key, cutoff: WallTime, replac
         // Fields can expire meanwhile.
         let soon = || WallTime(now_ms() + SKEW_MS);
         let lasting = || as_commands(&name, &key.body, soon(), &mut |_| {}).map_or(count, |(_, count)| count);
-        match client.call(&[command.as_bytes(), &name])? {
+        match client.call(&words(command, &name))? {
             Value::Int(len) if len == count as i64 || (lasting()..count).contains(&(len as usize)) => {}
             Value::Int(len) if len < count as i64 => return Err(named(evicted())),
             // A piece of an earlier attempt has arrived late.
@@ -90,7 +94,7 @@ pub(crate) fn expiry_if_same_length(cluster: &mut Cluster, key: &Key, cutoff: Wa
     };
     let mut pipeline = Pipeline::default();
     pipeline.select(key.db);
-    pipeline.push(&[command.as_bytes(), &key.name]);
+    pipeline.push(&words(command, &key.name));
     pipeline.push(&[&b"PEXPIRETIME"[..], &key.name]);
     Ok(match cluster.run(&pipeline)?[..] {
         [_, Value::Int(len), Value::Int(expiry)] if len == count as i64 => Some(expiry),

@@ -17,7 +17,6 @@ use crema_core::operation::rdb::{put_length, take_string};
 use std::io::{self, BufRead};
 
 // What can stand in the place of a type.
-const MODULE_VALUE: u8 = 7;
 /// [`EXPIRING_HASH`] and [`EXPIRING_HASH_LISTPACK`], as release candidates of Redis 7.4 wrote them.
 const EARLY_EXPIRING_HASHES: [u8; 2] = [22, 23];
 const ARRAY: u8 = 28;
@@ -91,6 +90,8 @@ pub(crate) struct Reader<'a, R> {
     pub(crate) is_preamble: bool,
     /// A stream has a name for which [`is_derived_name`] holds. It is certain only after the last record.
     pub(crate) has_derived_names: bool,
+    /// Also before Valkey 9, whose files begin as those of Redis.
+    pub(crate) is_of_valkey: bool,
     db: u64,
     templates: Templates,
     /// A copy of what was read since it was last taken.
@@ -172,6 +173,7 @@ impl<'a, R: BufRead> Reader<'a, R> {
             has_checksum: true,
             is_preamble: false,
             has_derived_names: false,
+            is_of_valkey: false,
             db: 0,
             templates: Templates::new(max_bytes),
             copy: Vec::new(),
@@ -212,11 +214,14 @@ impl<'a, R: BufRead> Reader<'a, R> {
                         USER_FIELD => return Ok(Some(Record::User(value))),
                         REMOVED_USER_FIELD => return Ok(Some(Record::RemovedUser(value))),
                         SETTING_FIELD => return Ok(Some(Record::Setting(value))),
+                        b"valkey-ver" => self.is_of_valkey = true,
                         PREAMBLE_FIELD => self.is_preamble = value == b"1",
                         _ => {}
                     }
                 }
-                MODULE_DATA => return Ok(Some(Record::OfModule(self.module()?))),
+                MODULE_DATA => {
+                    return self.number().and_then(|id| self.module(id)).map(|name| Some(Record::OfModule(name)));
+                }
                 KEY_METADATA if self.flavour == Flavour::Valkey => {
                     return Err(invalid("it was saved while slots were moving: save it again when they have moved"));
                 }
@@ -257,13 +262,16 @@ impl<'a, R: BufRead> Reader<'a, R> {
             return Err(unknown(&what, code, "delete such keys in the source"));
         }
         let name = self.text()?;
-        if code == MODULE_VALUE {
-            return Ok(Some(Record::Unfit(Unfit::Module(self.module()?), name)));
-        }
         if code == ARRAY {
             return self.array().map(|()| Some(Record::Unfit(Unfit::Array, name)));
         }
         self.copy.push(code);
+        if code == MODULE_VALUE
+            && let id = self.number()?
+            && !is_document(&self.copy)
+        {
+            return Ok(Some(Record::Unfit(Unfit::Module(self.module(id)?), name)));
+        }
         if is_early {
             self.copy.extend(1i64.to_le_bytes());
         }
@@ -294,6 +302,7 @@ impl<'a, R: BufRead> Reader<'a, R> {
     fn value(&mut self, code: u8, earliest_bytes: u64) -> io::Result<()> {
         match code {
             LIST | SET | LIST_ZIPLISTS => self.counted_strings().map(drop),
+            MODULE_VALUE => self.module_values(true),
             HASH => self.list(|this| this.strings(2)),
             SORTED_SET => self.list(|this| this.strings(1).and_then(|()| this.raw(8))),
             SORTED_SET_TEXT => self.list(|this| {
@@ -399,22 +408,23 @@ impl<'a, R: BufRead> Reader<'a, R> {
     }
 
     /// Passes over what a module has stored, and returns the module's name for it.
-    fn module(&mut self) -> io::Result<String> {
+    fn module(&mut self, id: u64) -> io::Result<String> {
         const LETTERS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
+        self.module_values(false)?;
         // Nine letters, and ten bits of a version.
-        let id = self.number()?;
-        self.module_values()?;
         Ok((1..=9).map(|letter| char::from(LETTERS[(id >> (64 - 6 * letter)) as usize % 64])).collect())
     }
 
     /// Passes over what modules have attached to the next key.
     fn metadata(&mut self) -> io::Result<()> {
-        self.list(|class| class.raw(4).and_then(|()| class.module_values()))
+        self.list(|class| class.raw(4).and_then(|()| class.module_values(false)))
     }
 
-    fn module_values(&mut self) -> io::Result<()> {
+    fn module_values(&mut self, keeps_them: bool) -> io::Result<()> {
         loop {
-            self.take_copy();
+            if !keeps_them {
+                self.take_copy();
+            }
             match self.number()? {
                 0 => return Ok(()),
                 1 | 2 => self.numbers(1)?,

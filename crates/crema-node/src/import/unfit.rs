@@ -30,7 +30,7 @@ impl Unfit {
         match self {
             Unfit::Module(_) | Unfit::Array | Unfit::Database => true,
             // By convention, the commands of modules have a dot.
-            Unfit::Command(name) => name.contains('.'),
+            Unfit::Command(name) => name.contains('.') && !name.starts_with("\"JSON."),
             Unfit::Newer(_) | Unfit::Type(_) | Unfit::LongName | Unfit::Larger(_) | Unfit::Damaged => false,
         }
     }

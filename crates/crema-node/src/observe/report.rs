@@ -52,9 +52,22 @@ pub(crate) struct Report {
 
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Appendix {
-    /// See [`types_led`].
+    /// See [`types_led`]. The types behind [`FIRST_TYPES`] follow `stop_wish`, as a list.
+    #[serde(serialize_with = "write_first_types", deserialize_with = "read_first_types")]
     pub types: TypeTotals,
     pub blocked_clients: u64,
+}
+
+/// Those that each release knows.
+const FIRST_TYPES: usize = 6;
+
+fn write_first_types<S: serde::Serializer>(types: &TypeTotals, to: S) -> Result<S::Ok, S::Error> {
+    std::array::from_fn::<_, FIRST_TYPES, _>(|i| types.0[i]).serialize(to)
+}
+
+fn read_first_types<'de, D: serde::Deserializer<'de>>(from: D) -> Result<TypeTotals, D::Error> {
+    let first = <[(u64, u64); FIRST_TYPES]>::deserialize(from)?;
+    Ok(TypeTotals(std::array::from_fn(|i| first.get(i).copied().unwrap_or_default())))
 }
 
 /// Of the shards that this node leads. So a sum over all nodes counts each key once.
@@ -75,20 +88,26 @@ impl Report {
             crema_core::wire::put(
                 &mut out,
                 &(appendix, &self.wide, &self.keys, self.last_backup_ms, &self.commit, &self.threads, self.stop_wish),
-            )
+            );
+            let further = &appendix.types.0[FIRST_TYPES..];
+            if further.iter().any(|(keys, _)| *keys > 0) {
+                crema_core::wire::put(&mut out, &further);
+            }
         });
         out.into()
     }
 
     pub(crate) fn decode(bytes: &[u8]) -> Option<Report> {
         let (report, rest) = postcard::take_from_bytes(bytes.strip_prefix(&[VERSION])?).ok()?;
-        let (appendix, rest) = postcard::take_from_bytes(rest).ok().unzip();
+        let (mut appendix, rest) = postcard::take_from_bytes::<Appendix>(rest).ok().unzip();
         let (wide, rest) = rest.and_then(|rest| postcard::take_from_bytes(rest).ok()).unwrap_or_default();
         let (keys, rest) = postcard::take_from_bytes(rest).unwrap_or_default();
         let (last_backup_ms, rest) = postcard::take_from_bytes(rest).unwrap_or_default();
         let (commit, rest) = postcard::take_from_bytes(rest).unwrap_or_default();
         let (threads, rest) = postcard::take_from_bytes(rest).unwrap_or_default();
-        let stop_wish = postcard::from_bytes(rest).unwrap_or_default();
+        let (stop_wish, rest) = postcard::take_from_bytes(rest).unwrap_or_default();
+        let further = appendix.iter_mut().flat_map(|appendix| &mut appendix.types.0[FIRST_TYPES..]);
+        further.zip(postcard::from_bytes::<Vec<_>>(rest).unwrap_or_default()).for_each(|(own, sent)| *own = sent);
         Some(Report { appendix, wide, keys, last_backup_ms, commit, threads, stop_wish, ..report })
     }
 }

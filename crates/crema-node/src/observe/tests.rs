@@ -139,12 +139,13 @@ fn each_kind_of_problem_has_a_page() {
 fn types_are_added_up_and_reports_of_older_programs_still_count() {
     let old = Report::default();
     let new =
-        Report { appendix: Some(Appendix { types: TypeTotals([(2, 100); 6]), blocked_clients: 7 }), ..old.clone() };
+        Report { appendix: Some(Appendix { types: TypeTotals([(2, 100); 7]), blocked_clients: 7 }), ..old.clone() };
     assert_eq!(postcard::from_bytes(&new.encode()[1..]), Ok(old.clone()), "as an older program decodes it");
     let reports = (1..).map(NodeId).zip([&new, &new, &old].map(|report| Report::decode(&report.encode()).unwrap()));
     let mut cluster = healthy();
     cluster.set_reports(reports.collect(), 0, at(1000));
     let Overview { types, nodes, .. } = cluster.overview();
+    assert_eq!(types[6], TypeRow { name: "ReJSON-RL".into(), keys: 4, bytes: 200 });
     assert_eq!(types[1], TypeRow { name: "list".into(), keys: 4, bytes: 200 });
     assert_eq!((nodes[1].blocked_clients, nodes[2].blocked_clients, nodes[2].load.is_some()), (Some(7), None, true));
 }
@@ -162,7 +163,7 @@ fn the_overview_names_each_commit_and_reminds_of_an_open_upgrade() {
     assert!(reminder(15, [16; 3]).unwrap().starts_with("Version 16 can be used: run `crema upgrade finalize`"));
     assert_eq!(reminder(16, [16; 3]), None);
 
-    let appendix = Some(Appendix { types: TypeTotals([(0, 0); 6]), blocked_clients: 0 });
+    let appendix = Some(Appendix { types: TypeTotals([(0, 0); 7]), blocked_clients: 0 });
     let new = Report { appendix, last_backup_ms: Some(7), commit: Some("abc".into()), ..Report::default() }.encode();
     // That of `b0eba44a` ends before the commit.
     let reports = [&new[..], &new[..new.len() - 5]].map(|bytes| Report::decode(bytes).unwrap());

@@ -199,6 +199,12 @@ impl Selector {
         if !self.has_command(row) && !self.first_args.iter().any(is_named) {
             return Err(Denial::Command);
         }
+        // It runs the command that its last word names.
+        if row.name == "json.valkey"
+            && table::command(args.get(args.len() - 1)).is_some_and(|inner| !self.has_command(inner))
+        {
+            return Err(Denial::Command);
+        }
         let check_key = |position, key: &'a [u8], bits| {
             let needed = needed_mode(command, bits);
             let allows = |(mode, pattern): &(Mode, Box<[u8]>)| mode & needed == needed && glob_match(pattern, key);

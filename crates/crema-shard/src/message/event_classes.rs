@@ -59,6 +59,7 @@ fn class_of(event: &str) -> u8 {
         [class @ (b'h' | b'l' | b's' | b'z'), ..] => *class,
         [b'g', b'e', b'o', ..] => b'z',
         [b'x', ..] => b't',
+        [b'j', ..] => b'd',
         _ => b'g',
     }
 }

@@ -47,6 +47,8 @@ pub(crate) fn execute(command: Command<'_>, write_sets: &dyn WriteSets) -> Optio
         "lmove" | "blmove" => move_element(command, args, [args.get(3), args.get(4)], write_sets),
         "rpoplpush" | "brpoplpush" => move_element(command, args, [b"right", b"left"], write_sets),
         "lmovem" => move_elements(command, args, write_sets),
+        "json.mget" => get_documents(command, args, write_sets),
+        "json.mset" => set_documents(command, args, write_sets),
         "smove" => move_member(command, args, write_sets),
         "xread" | "xreadgroup" => read_streams(command, write_sets),
         _ => return pop_first(command, write_sets, |only| write_sets.execute_one(only.into())),
@@ -154,14 +156,50 @@ fn move_member(command: Command<'_>, args: Args<'_>, write_sets: &dyn WriteSets)
     Ok(removed)
 }
 
+/// All shards answer in one round trip.
+fn call_all(
+    like: Command<'_>,
+    commands: impl Iterator<Item = OwnedArgs>,
+    write_sets: &dyn WriteSets,
+) -> Result<Vec<Reply>, Reply> {
+    let commands = Vec::from_iter(commands);
+    let ops = Vec::from_iter(commands.iter().map(|args| Op::from(like.other(args))));
+    write_sets.execute_all(&ops).into_iter().map(checked).collect()
+}
+
+fn get_documents(command: Command<'_>, args: Args<'_>, write_sets: &dyn WriteSets) -> Moved {
+    let (path, mut all) = (args.len() - 1, BytesMut::new());
+    encode::array(&mut all, path - 1);
+    let gets = (1..path).map(|key| OwnedArgs::new([b"json.mget", args.get(key), args.get(path)]));
+    for reply in call_all(command, gets, write_sets)? {
+        let Reply::Encoded(array) = reply else { return Err(reply) };
+        let mut only = &array[..];
+        read::take(&mut only);
+        all.extend_from_slice(only);
+    }
+    Ok(Reply::Encoded(all.freeze()))
+}
+
+fn set_documents(command: Command<'_>, args: Args<'_>, write_sets: &dyn WriteSets) -> Moved {
+    if args.len() % 3 != 1 {
+        return Err(write_sets.without_keys(command.into()));
+    }
+    let mut triples =
+        Vec::from_iter((1..args.len()).step_by(3).map(|key| [key, key + 1, key + 2].map(|i| args.get(i))));
+    let with =
+        |name: &str, triples: &[[&[u8]; 3]]| OwnedArgs::new([name.as_bytes()].into_iter().chain(triples.concat()));
+    call_all(command, triples.chunks(1).map(|triple| with(json::CHECK_SET, triple)), write_sets)?;
+    triples.sort_by_key(|[key, ..]| *key);
+    let sets = triples.chunk_by(|a, b| a[0] == b[0]).map(|of_key| with("json.mset", of_key));
+    Ok(call_all(command, sets, write_sets)?.pop().unwrap_or(Reply::Ok))
+}
+
 fn read_streams(command: Command<'_>, write_sets: &dyn WriteSets) -> Moved {
     let mut ranges = Vec::new();
     let pattern = command.pattern(&mut ranges).ok_or_else(|| write_sets.without_keys(command.into()))?;
     if pattern.reads_for_group() {
         // An error in a later stream must come before any delivery.
-        let checks = Vec::from_iter(pattern.signals());
-        let checks = Vec::from_iter(checks.iter().map(|args| Op::from(command.other(args))));
-        write_sets.execute_all(&checks).into_iter().try_for_each(|reply| checked(reply).map(drop))?;
+        call_all(command, pattern.signals(), write_sets)?;
     }
     let (mut pairs, mut count, mut nothing) = (Vec::new(), 0, Reply::Nil);
     let takes_all = write_sets.version().has_full_replies() && !pattern.can_wait();

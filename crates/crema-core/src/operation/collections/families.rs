@@ -1,7 +1,7 @@
 //! The rows of all commands with a handler.
 
 use super::handler::Row;
-use super::{geo, hash, list, probes, set, sort, sorted_set, stream, string};
+use super::{geo, hash, json, list, probes, set, sort, sorted_set, stream, string};
 use serde::{Deserialize, Serialize};
 
 /// The family that clients cannot call.
@@ -9,7 +9,7 @@ const INTERNAL: &str = "";
 
 /// Each family's group in the documentation of Redis, and its rows. The log contains positions in this list and in
 /// the rows, so add only at the ends.
-const FAMILIES: [(&str, &[Row]); 10] = [
+const FAMILIES: [(&str, &[Row]); 12] = [
     ("list", list::ROWS),
     ("hash", hash::ROWS),
     ("set", set::ROWS),
@@ -20,6 +20,8 @@ const FAMILIES: [(&str, &[Row]); 10] = [
     ("string", string::ROWS),
     (INTERNAL, probes::ROWS),
     (INTERNAL, string::FORMS),
+    ("json", json::ROWS),
+    (INTERNAL, json::PROBES),
 ];
 
 /// Names a row in the log.

@@ -1,4 +1,4 @@
-//! Commands on hashes, lists, sets, sorted sets and streams. See `docs/design/collections.md`.
+//! Commands on hashes, lists, sets, sorted sets, streams and JSON documents. See `docs/design/collections.md`.
 //!
 //! ```text
 //!   Args --prepare: finds only the keys--> Command --log--> handler(call, db) --> Collection, reply in RESP
@@ -17,6 +17,7 @@ mod families;
 mod geo;
 mod handler;
 mod hash;
+mod json;
 mod list;
 mod logged;
 mod members;

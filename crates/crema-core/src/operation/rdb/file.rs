@@ -49,7 +49,12 @@ impl Flavour {
         if self == Flavour::Valkey { VALKEY_VERSION } else { WRITTEN_VERSION }
     }
 
-    /// Whether RESTORE reads this type. The numbers above [`STREAM_7_2`] have another meaning in each server.
+    /// Whether RESTORE reads the type of this body.
+    pub fn reads(self, body: &[u8]) -> bool {
+        body.first().is_some_and(|code| self.has_type(*code)) || is_document(body)
+    }
+
+    /// The same without modules. The numbers above [`STREAM_7_2`] have another meaning in each server.
     pub fn has_type(self, code: u8) -> bool {
         match code {
             STRING..=SORTED_SET | HASH_ZIPMAP..=STREAM_7_2 => true,

@@ -47,6 +47,11 @@ pub const STREAM_8_8: u8 = 27;
 pub const TEMPLATE_LISTPACK: u8 = 29;
 pub const TEMPLATE_STRINGS: u8 = 31;
 
+/// The id of a module's type follows. `collections/payload/documents.rs` reads those of [`JSON_MODULE`].
+pub const MODULE_VALUE: u8 = 7;
+/// `ReJSON-RL` with six bits for each letter. The last ten bits are for a version.
+pub const JSON_MODULE: u64 = 0x45e2_5238_df91_2c00;
+
 /// The source of a library of functions.
 pub const LIBRARY: u8 = 245;
 
@@ -61,4 +66,10 @@ pub fn has_expiring_fields(code: u8) -> bool {
 /// Whether it is a hash that has all names before all values.
 pub fn has_template(code: u8) -> bool {
     matches!(code, TEMPLATE_LISTPACK | TEMPLATE_STRINGS)
+}
+
+/// Whether the body of a payload begins as that of a JSON document, in a version that Crema reads.
+pub fn is_document(body: &[u8]) -> bool {
+    let id = body.strip_prefix(&[MODULE_VALUE, 0x81]).and_then(<[u8]>::first_chunk);
+    id.is_some_and(|id| matches!(u64::from_be_bytes(*id) ^ JSON_MODULE, 0 | 2..=4))
 }

@@ -36,7 +36,7 @@ const LEFT_OUT: [(&[&str], &str); 20] = [
     (&["user"], "put these lines into a file, and set acl_file. Until then, these users do not exist"),
     (&["rename-command"], "commands keep their names, so this one is AVAILABLE. Forbid it with an ACL rule such as -flushall"),
     (&["include"], "this file was NOT READ. Convert it, too"),
-    (&["loadmodule"], "Crema has no modules"),
+    (&["loadmodule"], "Crema loads no modules. JSON is built in"),
     (&["tls-ca-"], "put the authorities into tls_ca_cert_file. Without that file, clients need NO CERTIFICATE"),
     (&["tls-auth-"], "a certificate names no user. Clients log in with a password"),
     (&["tls-"], "the ports of clients accept TLS 1.2 and 1.3, and cluster_key_file secures those of nodes"),

@@ -110,6 +110,9 @@ pub(super) struct Survey {
     /// Commands would give wrong results without something that does not fit.
     pub(super) has_gaps: bool,
     modules: BTreeSet<String>,
+    pub(super) has_documents: bool,
+    pub(super) is_of_valkey: bool,
+    has_json_commands: bool,
     loses_names: bool,
     has_derived_names: bool,
     /// The names of such files.
@@ -136,6 +139,7 @@ impl Survey {
                 Ok(0) => self.expired += 1,
                 Ok(bytes) => {
                     self.keys += 1;
+                    self.has_documents |= crema_core::operation::rdb::types::is_document(&key.body);
                     self.bytes[usize::from(key.db)] += bytes;
                 }
             },
@@ -148,10 +152,12 @@ impl Survey {
             }
             Item::Record(Record::OfModule(_) | Record::Script(_) | Record::Token(_) | Record::RemovedUser(_)) => {}
             Item::NoChecksum => self.without_checksum.extend((!part.is_scan).then(|| part.name.clone())),
+            Item::OfValkey => self.is_of_valkey = true,
             Item::DerivedNames => self.has_derived_names = true,
             Item::Commands(commands) => {
                 for command in commands {
                     self.commands += 1;
+                    self.has_json_commands |= command.is_for_json();
                     if command.is_left_out(capacity.target()) {
                         self.loses_names = true;
                     } else if let Some(why) = command.unfit(capacity.target()) {
@@ -222,6 +228,12 @@ impl Survey {
             lines.push(format!("Modules have stored data beside the keys, such as indexes. It is left out: {names}."));
         }
         lines.extend(self.without_checksum.iter().map(|name| format!("warning: {name} {HAS_NO_CHECKSUM}")));
+        if self.has_json_commands {
+            lines.push(format!(
+                "Its JSON commands follow the rules of {}.",
+                if self.is_of_valkey { "valkey-json" } else { "Redis. For a file of Valkey, add --valkey" }
+            ));
+        }
         lines.extend(self.loses_names.then(|| NAMES_ARE_LOST.to_owned()));
         lines.extend(self.has_derived_names.then(|| DERIVED_NAMES_ARE_LOST.to_owned()));
         let unfit = self.unfit.iter();

@@ -50,6 +50,10 @@ impl Command {
         names.iter().any(|name| self.words[0].eq_ignore_ascii_case(name.as_bytes()))
     }
 
+    pub(super) fn is_for_json(&self) -> bool {
+        self.words[0].first_chunk::<5>().is_some_and(|start| start.eq_ignore_ascii_case(b"json."))
+    }
+
     /// Why Crema cannot execute it. A file must not change users or settings, so only commands on data pass.
     pub(super) fn unfit(&self, Target { request_bytes, version }: Target) -> Option<Unfit> {
         if self.words.iter().map(|word| word.len() + WORD_BYTES).sum::<usize>() > request_bytes {

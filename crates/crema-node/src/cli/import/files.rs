@@ -39,6 +39,8 @@ pub(super) enum Item {
     NoChecksum,
     /// The items before it seem to have names of `XADD … IDMPAUTO`.
     DerivedNames,
+    /// Valkey has written the records before it.
+    OfValkey,
 }
 
 /// A file without a name, which disappears with this process.
@@ -192,6 +194,7 @@ pub(super) fn read(
         let findings = [
             (!records.has_checksum).then_some(Item::NoChecksum),
             records.has_derived_names.then_some(Item::DerivedNames),
+            records.is_of_valkey.then_some(Item::OfValkey),
         ];
         if let Err(error) = findings.into_iter().flatten().try_for_each(&mut *show) {
             return Ok(Err(error));

@@ -101,6 +101,12 @@ fn attempt(import: &mut Import<'_>, primaries: &Primaries, roles: &[Primary<'_>]
                 primary.check()?;
                 let (server, shared) = (&primary.server(), &shared);
                 let mut client = server.connect().map_err(|error| server.failure(error))?;
+                let modules = client
+                    .call(&[b"INFO", b"modules"])
+                    .map_err(|error| server.failure(error))?
+                    .text()
+                    .unwrap_or_default();
+                let has_valkey_json = String::from_utf8_lossy(&modules).contains("module:name=json,");
                 let position = match fetch::ask(&mut client, None).map_err(|error| server.failure(error))? {
                     Answer::Everything(position) => position,
                     Answer::Forbidden(why) => return Err(forbidden(server, &why).into()),
@@ -108,7 +114,14 @@ fn attempt(import: &mut Import<'_>, primaries: &Primaries, roles: &[Primary<'_>]
                 };
                 parts.push(fetch::receive(server, &mut client)?);
                 shared.progress[number].applied.store(position.offset, SeqCst);
-                let link = Link { shared, server: server.clone(), number, position, reader: Default::default() };
+                let link = Link {
+                    shared,
+                    server: server.clone(),
+                    number,
+                    position,
+                    reader: Default::default(),
+                    has_valkey_json,
+                };
                 scope.spawn(move || link.run(client).unwrap_or_else(report));
                 scope.spawn(move || watch(primary, &shared.stops).unwrap_or_else(report));
             }

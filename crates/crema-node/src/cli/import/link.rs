@@ -87,6 +87,7 @@ pub(super) struct Link<'a> {
     /// After the last command in the backlog.
     pub(super) position: Position,
     pub(super) reader: Reader,
+    pub(super) has_valkey_json: bool,
 }
 
 impl Link<'_> {
@@ -125,7 +126,7 @@ impl Link<'_> {
             for command in commands {
                 if self.accepts(&command)? {
                     writes += u64::from(!command.is(&["del", "unlink", "hdel"]));
-                    batch.push(command);
+                    batch.push_from(command, self.has_valkey_json);
                 }
             }
             if std::mem::take(&mut self.reader.has_derived_names) && !shared.has_lost_derived_names.swap(true, SeqCst) {

@@ -79,7 +79,7 @@ pub struct ImportArgs {
     /// Delete all keys and functions of the cluster first, when the source has passed the check.
     #[arg(long)]
     pub flush: bool,
-    /// Leave out what does not fit, such as keys of modules.
+    /// Leave out what does not fit, such as Bloom filters.
     #[arg(long)]
     pub partial: bool,
     /// Also import the users of a server or of a backup of Crema, at the end. They replace those with the same names.
@@ -91,6 +91,9 @@ pub struct ImportArgs {
     /// Read the server with SCAN and DUMP, so that it does not fork. The keys are then not of one moment.
     #[arg(long)]
     pub scan: bool,
+    /// Repeat JSON commands by the rules of valkey-json. Only an append-only file without an RDB part needs this.
+    #[arg(long)]
+    pub valkey: bool,
     /// Keep what an interrupted import has brought. Its keys expire, and backups work again.
     #[arg(long, conflicts_with_all = ["sources", "check", "verify", "replace", "flush", "partial", "users", "follow", "scan"])]
     pub finish: bool,
@@ -192,7 +195,8 @@ fn fetch_all(primaries: &Primaries, scans: bool) -> Done<Vec<Part>> {
 
 impl Import<'_> {
     fn run(&mut self, parts: &[Part]) -> Done {
-        let has_commands = self.check(parts)?.commands > 0;
+        let survey = self.check(parts)?;
+        let has_commands = survey.commands > 0;
         if has_commands {
             self.allows_commands()?;
         }
@@ -217,7 +221,7 @@ impl Import<'_> {
             self.verify(parts)?;
             say("These are the keys before the commands. The import fails if a command does.");
         }
-        self.repeat(parts, &mut replay)?;
+        self.repeat(parts, survey.is_of_valkey, &mut replay)?;
         replay.finish()
     }
 
@@ -231,7 +235,11 @@ impl Import<'_> {
 
     /// Prints what the source has. Fails if it must not be imported.
     fn check(&self, parts: &[Part]) -> Done<Survey> {
-        let survey = Survey::of(parts, &self.capacity)?;
+        let mut survey = Survey::of(parts, &self.capacity)?;
+        survey.is_of_valkey |= self.args.valkey;
+        if survey.has_documents {
+            self.capacity.needs_version(crema_core::version::JSON_VERSION)?;
+        }
         say(survey.report(&self.capacity, self.args.users));
         let kept = if self.args.flush { &[][..] } else { &self.capacity.libraries };
         match survey.lacks_memory(&self.capacity).or_else(|| survey.libraries.objection(kept, self.args.replace)) {
@@ -274,13 +282,13 @@ impl Import<'_> {
     }
 
     /// The commands of append-only files.
-    fn repeat(&self, parts: &[Part], replay: &mut Replay) -> Done {
+    fn repeat(&self, parts: &[Part], is_of_valkey: bool, replay: &mut Replay) -> Done {
         let (bar, mut batch, mut count) = (progress("repeating", parts), Batch::default(), 0);
         for part in parts {
             part.read(&bar, self.capacity.key_bytes(), |item| {
                 let Item::Commands(commands) = item else { return Ok(()) };
                 for command in commands.into_iter().filter(|command| command.unfit(self.capacity.target()).is_none()) {
-                    batch.push(command);
+                    batch.push_from(command, is_of_valkey);
                     count += 1;
                 }
                 if batch.is_full() { replay.commit(&std::mem::take(&mut batch)) } else { Ok(()) }
@@ -384,7 +392,7 @@ impl Import<'_> {
                 part.read(&bar, self.capacity.key_bytes(), |item| match item {
                     Item::Record(Record::Key(key)) if self.args.partial && memory_of(&key).is_err() => Ok(()),
                     Item::Record(record) => handle(record, take),
-                    Item::Commands(_) | Item::NoChecksum | Item::DerivedNames => Ok(()),
+                    Item::Commands(_) | Item::NoChecksum | Item::DerivedNames | Item::OfValkey => Ok(()),
                 })
             })
         })

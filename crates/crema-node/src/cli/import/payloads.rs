@@ -13,14 +13,14 @@ use crema_core::operation::rdb;
 pub(super) fn portable(payload: &[u8], max_bytes: usize) -> Option<Vec<u8>> {
     let (flavour, body) = rdb::open(payload)?;
     let body = without_metadata(body).ok()?;
-    body.first().filter(|code| flavour.has_type(**code))?;
+    flavour.reads(body).then_some(())?;
     templates::plain(body.to_vec(), max_bytes).ok().map(rdb::finish)
 }
 
 /// Why RESTORE would refuse it. The checksum can be missing, so only the value itself shows damage.
 pub(super) fn unfit(payload: &[u8]) -> Option<Unfit> {
     match rdb::open(payload) {
-        Some((flavour, [code, ..])) if !flavour.has_type(*code) => Some(Unfit::Type(*code)),
+        Some((flavour, body @ [code, ..])) if !flavour.reads(body) => Some(Unfit::Type(*code)),
         Some((_, body)) if summarise(0, body, WallTime(0)).is_some() => None,
         _ => Some(Unfit::Damaged),
     }

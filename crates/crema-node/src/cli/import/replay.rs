@@ -42,6 +42,21 @@ impl Batch {
         self.commands.push(&command.words);
     }
 
+    /// The writes of valkey-json have the names of those of Redis, but not always their effects.
+    pub(super) fn push_from(&mut self, command: Command, is_of_valkey: bool) {
+        if !is_of_valkey || !command.is_for_json() {
+            return self.push(command);
+        }
+        let (name, each) =
+            if command.is(&["json.mset"]) { (&b"JSON.SET"[..], 3) } else { (&command.words[0][..], usize::MAX) };
+        for arguments in command.words[1..].chunks(each) {
+            self.push(Command {
+                db: command.db,
+                words: [&[b"JSON.VALKEY".into()], arguments, &[name.into()]].concat(),
+            });
+        }
+    }
+
     /// The error, with the beginning of its command.
     fn first_failure(&self, results: &[Value]) -> Option<String> {
         let (position, why) = results.iter().enumerate().find_map(|(position, result)| match result {

@@ -26,6 +26,7 @@ const RECORDS: &[&[u8]] = &[
     b"\x10\x01h\x0c\x0c\x00\x00\x00\x02\x00\x81b\x02\x01\x01\xff",
     b"\x01\x05empty\x00\x02\x01s\x81\x00\x00\x00\x00\x00\x00\x00\x01\x01a",
     b"\x07\x04json\x81\x45\xe2\x52\x38\xdf\x91\x2c\x03\x05\x02{}\x00",
+    b"\x07\x05newer\x81\x45\xe2\x52\x38\xdf\x91\x2c\x09\x05\x02{}\x00",
     b"\xfe\x10\x00\x03far\x01v\xff",
 ];
 const COMMANDS: &[u8] =
@@ -73,7 +74,8 @@ fn a_file_gives_its_records_and_then_its_commands_also_if_it_is_gzipped() {
         key("m", None, b"\x09\x09\x01\x01a\x01\x02b??\xff"),
         key("h", None, b"\x10\x0c\x0c\x00\x00\x00\x02\x00\x81b\x02\x01\x01\xff"),
         key("s", None, b"\x02\x01\x01a"),
-        Record::Unfit(Unfit::Module("ReJSON-RL".into()), b"json".into()),
+        key("json", None, b"\x07\x81\x45\xe2\x52\x38\xdf\x91\x2c\x03\x05\x02{}\x00"),
+        Record::Unfit(Unfit::Module("ReJSON-RL".into()), b"newer".into()),
         Record::Unfit(Unfit::Database, b"far".into()),
     ];
     let mut expected = Vec::from(records.map(Item::Record));
@@ -81,7 +83,7 @@ fn a_file_gives_its_records_and_then_its_commands_also_if_it_is_gzipped() {
     let plain = [&rdb_file()[..], COMMANDS].concat();
     assert_eq!(items(&plain).as_ref(), Ok(&expected));
 
-    assert_eq!(items(&[&rdb_file()[..], &[b'f'; 40]].concat()).as_deref(), Ok(&expected[..8]));
+    assert_eq!(items(&[&rdb_file()[..], &[b'f'; 40]].concat()).as_deref(), Ok(&expected[..9]));
 
     let packed = gzipped(&plain);
     assert_eq!(items(&packed), Ok(expected));
@@ -201,10 +203,11 @@ fn only_commands_on_data_are_repeated() {
     {
         assert_eq!(command(15, text).unfit(TARGET), None, "{text}");
     }
-    for text in ["acl setuser x on", "config set maxmemory 1", "shutdown", "swapdb 0 1", "json.set k $ 1", "set k"] {
+    for text in ["acl setuser x on", "config set maxmemory 1", "shutdown", "swapdb 0 1", "bf.add k x", "set k"] {
         assert!(command(0, text).unfit(TARGET).is_some_and(|why| why.leaves_no_gap() == text.contains('.')), "{text}");
     }
     assert_eq!(command(16, "set k v").unfit(TARGET), Some(Unfit::Database));
+    assert!(!command(0, "json.future k $").unfit(TARGET).unwrap().leaves_no_gap());
     assert_eq!(command(0, "set k v").unfit(Target { request_bytes: 9, ..TARGET }), Some(Unfit::Larger(9)));
     for (sent, repeated) in [
         ("xadd s minid = 1-0 idmp p 1-1 2-0 idmp v", "xadd s minid = 1-0 2-0 idmp v;XIDMPRECORD s p 1-1 2-0"),

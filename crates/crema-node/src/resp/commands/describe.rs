@@ -110,8 +110,7 @@ pub(crate) fn list(args: Args<'_>, out: &mut BytesMut) {
             let fits = |c: &&Row| match kind.to_ascii_lowercase().as_slice() {
                 b"pattern" => glob_match(&value, c.name.as_bytes()),
                 b"aclcat" => c.categories().any(|cat| cat.as_bytes() == value),
-                // Crema has no modules.
-                _ => false,
+                _ => super::modules::has_group(&value, c.group),
             };
             if ![b"pattern".as_slice(), b"aclcat", b"module"].iter().any(|k| kind.eq_ignore_ascii_case(k)) {
                 return encode::err(out, b"syntax error");

@@ -3,6 +3,7 @@
 //! Numbers are those of this node. For cluster clients, a node counts only the keys of the shards that it leads, so
 //! the sum over all nodes is that of the cluster. Other clients see all keys.
 
+use super::modules;
 use crate::observe::key_counts::{KeyCounts, count_keys, sum_of_counts};
 use crate::resp::shared::mode::Appearance;
 use crate::resp::shared::stats::Counts;
@@ -250,6 +251,14 @@ pub(crate) fn text(subject: Subject<'_>, args: Args<'_>) -> String {
         }
     }
 
+    if page.section("Modules") {
+        for name in modules::names(view.cluster_version) {
+            page.line(
+                "module",
+                format_args!("name={name},ver={},api=1,filters=0,usedby=[],using=[],options=[]", modules::VERSION),
+            );
+        }
+    }
     if page.section("Errorstats") {
         for (code, count) in stats.errors().iter() {
             page.line(format_args!("errorstat_{code}"), format_args!("count={count}"));

@@ -54,7 +54,8 @@ pub(crate) fn run(
         Cmd::SentinelMaster => sentinel.master(args.get(2), out),
         Cmd::SentinelMasters => sentinel.masters(out),
         Cmd::SentinelSentinels => sentinel.others(out),
-        Cmd::SentinelReplicas | Cmd::ModuleList => encode::array(out, 0),
+        Cmd::ModuleList => super::modules::list(out, proto, ctx.view.cluster_version),
+        Cmd::SentinelReplicas => encode::array(out, 0),
         Cmd::Shutdown => encode::err(
             out,
             b"a client cannot stop a node of the cluster. Stop the node's service, or send SIGTERM to its process",
@@ -363,7 +364,9 @@ mod tests {
         assert!(p.local("sentinel masters").starts_with('*'));
         p.local("client setname redisinsight-common-1");
         assert!(p.local("sentinel masters").starts_with("-ERR unknown command 'sentinel'"));
-        assert_eq!(p.local("module list"), "*0\r\n");
+        assert!(
+            p.local("module list").starts_with("*1\r\n*8\r\n$4\r\nname\r\n$6\r\nReJSON\r\n$3\r\nver\r\n:80800\r\n")
+        );
     }
 
     #[test]

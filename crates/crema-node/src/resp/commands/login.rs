@@ -158,7 +158,7 @@ pub(crate) fn hello(
     encode::bulk(out, b"id");
     encode::int(out, state.info.id as i64);
     encode::bulk(out, b"modules");
-    encode::array(out, 0);
+    super::modules::list(out, proto, ctx.view.cluster_version);
     if let Some(zone) = &ctx.front.zone {
         encode::bulk(out, b"availability_zone");
         encode::bulk(out, zone.as_bytes());

@@ -12,6 +12,7 @@ mod diagnostics;
 pub(crate) mod info;
 pub(crate) mod local;
 pub(crate) mod login;
+mod modules;
 pub(crate) mod pubsub;
 pub(crate) mod scripts;
 pub(crate) mod sentinel;

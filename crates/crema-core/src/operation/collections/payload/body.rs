@@ -55,6 +55,18 @@ impl<'a> Input<'a> {
         Ok(string)
     }
 
+    /// Appends a string of JSON. Its escapes can need six times the bytes.
+    pub(super) fn quote(&mut self, string: &[u8], out: &mut Vec<u8>) -> Done {
+        out.push(b'"');
+        for piece in string.chunks(4096) {
+            let before = out.len();
+            json::escape(piece, out);
+            self.count_bytes(out.len() - before)?;
+        }
+        out.push(b'"');
+        self.count_bytes(2)
+    }
+
     /// Call this before the bytes are allocated.
     pub(super) fn count_bytes(&mut self, len: usize) -> Done {
         self.take_room(len)?;

@@ -4,6 +4,8 @@
 //! builds a new collection from the elements, so a payload cannot break the layout of one.
 
 mod body;
+mod cbor;
+mod documents;
 mod indexed;
 mod packed;
 pub mod pieces;
@@ -18,7 +20,7 @@ use crate::LogVersion;
 use crate::operation::expiry::EntryTime;
 use crate::operation::rdb::file::Flavour;
 use crate::operation::rdb::types::*;
-use crate::version::{NEGATIVE_ZERO_VERSION, REDIS_8_10_VERSION};
+use crate::version::{JSON_VERSION, NEGATIVE_ZERO_VERSION, REDIS_8_10_VERSION};
 use body::{Body, Input};
 use packed::{Packed, Packing};
 use std::borrow::Cow;
@@ -64,6 +66,7 @@ pub(in crate::operation) fn encode(
         }
         ValueType::HASH if hash::fields(collection, time.cutoff()).next().is_none() => return Ok(None),
         ValueType::HASH => encode_hash(collection, time, flavour, &mut body)?,
+        ValueType::JSON => documents::encode(collection, &mut body)?,
         _ => streams::encode(collection, time, (version, flavour), &mut body)?,
     }
     Ok(Some(body.bytes))
@@ -120,6 +123,7 @@ pub(in crate::operation) fn decode(
             negative_zeros: Vec::new(),
         }
         .read(&mut input, version)?,
+        None if code == MODULE_VALUE && version.at_least(JSON_VERSION) => documents::decode(&mut input)?,
         None => streams::decode(code, &mut input, time, version)?,
     };
     require(input.rest.is_empty()).map(|()| collection)

@@ -49,6 +49,11 @@ pub fn as_commands(key: &[u8], body: &[u8], now: WallTime, show: &mut dyn FnMut(
             }
             ("HLEN", count)
         }
+        ValueType::JSON => {
+            let (root, work) = (json::Value::root(&collection), &mut Work::new(usize::MAX));
+            json::as_commands(key, root, show, work).ok()?;
+            ("JSON.DEBUG MEMORY", root.text_len(work).ok()?)
+        }
         _ => of_stream(key, &export(&collection, time(now), &mut Work::new(usize::MAX)).ok()?, show),
     })
 }

@@ -52,6 +52,7 @@ pub fn summarise(key_len: usize, body: &[u8], now: WallTime) -> Option<Summary> 
             summary.expiry_sum += u128::from(field.expire_at);
             digest((field.name, field.value, field.expire_at != 0))
         })),
+        ValueType::JSON => xxh3_64(&json::Value::root(&collection).to_text(&mut Work::new(usize::MAX)).ok()?),
         _ => digest_of_stream(&export(&collection, time(now), &mut Work::new(usize::MAX)).ok()?),
     };
     summary.digest = digest((collection.kind().code(), content));

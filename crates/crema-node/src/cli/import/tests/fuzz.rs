@@ -41,7 +41,7 @@ fn import(case: &mut Case, file: &[u8]) {
                     command.unfit(Target { request_bytes: most_bytes, ..TARGET });
                     Batch::default().push(command);
                 }),
-                Item::Record(_) | Item::NoChecksum | Item::DerivedNames => {}
+                Item::Record(_) | Item::NoChecksum | Item::DerivedNames | Item::OfValkey => {}
             }
         }
         whole.1.is_none().then_some(())
