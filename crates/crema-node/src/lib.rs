@@ -32,6 +32,7 @@
 //! | send and receive messages | [`DistributedCache::publish`], [`DistributedCache::subscribe`] |
 //! | store values of my own types | [`DistributedCache::typed`] |
 //! | keep such values when their type changes | [`Typed::evolving`] |
+//! | read and change JSON by path | [`Document`] |
 //! | keep many elements under one key | [`Hash`](struct@Hash), [`List`], [`Set`], [`SortedSet`] |
 //! | pass jobs to workers, and lose none | [`Stream`], [`Consumer`] |
 //! | load a missing value once in the whole cluster | [`DistributedCache::get_or_load`] |
@@ -99,6 +100,7 @@ pub use crema_shard::{ReadLevel, ReadMode};
 pub use deprecated::*;
 pub use embed::atomic::Atomic;
 pub use embed::cache::{DistributedCache, Expiry, connect};
+pub use embed::collections::document::{Document, ToJson};
 pub use embed::collections::hash::Hash;
 pub use embed::collections::list::List;
 pub use embed::collections::set::Set;

@@ -2,6 +2,7 @@
 
 use crate::embed::backend::{Backend, command_of, op_of};
 use crate::embed::cache::DistributedCache;
+use crate::embed::collections::document::{Document, ToJson, json_of};
 use crate::embed::collections::hash::Hash;
 use crate::embed::collections::list::List;
 use crate::embed::collections::set::Set;
@@ -216,6 +217,16 @@ impl Atomic {
     /// Like [`Stream::add`].
     pub fn add_entry<T: Element>(self, stream: &Stream<T>, element: &(impl AsElement<T> + ?Sized)) -> Self {
         self.edit(("stream", "xadd"), stream.key(), &[b"*", FIELD], encode(element))
+    }
+
+    /// Like [`Document::put`] with the path `$`. A batch takes no other path, because that change could fail alone.
+    pub fn put_document(self, document: &Document, value: &(impl ToJson + ?Sized)) -> Self {
+        self.edit(("ReJSON-RL", "json.set"), document.key(), &[b"$"], json_of(value))
+    }
+
+    /// Like [`Document::merge`] with the path `$`.
+    pub fn merge_document(self, document: &Document, patch: &(impl ToJson + ?Sized)) -> Self {
+        self.edit(("ReJSON-RL", "json.merge"), document.key(), &[b"$"], json_of(patch))
     }
 
     /// Makes all changes if all conditions hold, and returns whether it did. Otherwise it changes nothing.

@@ -2,6 +2,7 @@
 
 use crate::embed::connections::command::Command;
 use crate::error::{Result, unreadable_value};
+use serde_json::Value;
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 
@@ -33,9 +34,35 @@ impl PartialReads {
 
     /// For the changes of a batch. Each has one key, and at most one field.
     pub(super) fn allow_all(&self, changes: &[Command]) -> Result<()> {
-        changes.iter().try_for_each(|change| {
+        changes.iter().filter(|change| !keeps_unknown(change)).try_for_each(|change| {
             let is_on_field = matches!(change.word(0), Some(b"hset" | b"hdel"));
             self.allow(change.word(1).unwrap_or_default(), change.word(2).filter(|_| is_on_field))
         })
+    }
+}
+
+/// A merge keeps the members that its patch does not name, but it replaces each array.
+fn keeps_unknown(change: &Command) -> bool {
+    fn has_array(value: &Value) -> bool {
+        value.is_array() || value.as_object().is_some_and(|members| members.values().any(has_array))
+    }
+    let patch = change.word(3).filter(|_| change.word(0) == Some(b"json.merge"));
+    patch.and_then(|patch| serde_json::from_slice(patch).ok()).is_some_and(|patch| !has_array(&patch))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_document_with_unknown_members_takes_only_a_merge_without_arrays() {
+        let partial = PartialReads::default();
+        partial.add(b"k", b"$", "unknown".into());
+        let allows = |name, json| partial.allow_all(&[Command::from([name, "k", "$", json])]).is_ok();
+        assert!(
+            allows("json.merge", r#"{"a":"["}"#)
+                && !allows("json.merge", r#"{"a":{"b":[]}}"#)
+                && !allows("json.set", "{}")
+        );
     }
 }

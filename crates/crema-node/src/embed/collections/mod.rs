@@ -1,10 +1,11 @@
-//! Hashes, lists, sets, sorted sets and streams with elements of Rust types.
+//! Hashes, lists, sets, sorted sets, streams and documents with values of Rust types.
 //!
 //! ```text
 //!   method --arguments of a Redis command--> Backend --RESP--> Answer --> Rust value
 //! ```
 
 mod answer;
+pub(crate) mod document;
 pub(crate) mod hash;
 pub(crate) mod list;
 pub(crate) mod set;
@@ -122,26 +123,16 @@ impl Key {
 
 /// Defines what all handles have. Derived traits would demand the same traits of `T`.
 macro_rules! handle {
+    // With elements of one type.
     ($(#[$doc:meta])* $name:ident, $create:ident, $len_command:literal) => {
-        $(#[$doc])*
-        ///
-        #[doc = concat!("[`DistributedCache::", stringify!($create), "`] creates it.")]
-        /// [`Element`] says how `T` is stored. Each call is atomic and linearizable. To delete the whole key or to let it
-        /// expire, use [`DistributedCache::delete`] and [`DistributedCache::expire`].
-        pub struct $name<T>(Key, PhantomData<fn() -> T>);
-
-        impl DistributedCache {
-            #[doc = concat!("The [`", stringify!($name), "`](struct@", stringify!($name), ") under `key`. A missing key counts as empty.")]
-            pub fn $create<T: Element>(&self, key: impl AsRef<[u8]>) -> $name<T> {
-                $name(Key::new(self, key.as_ref()), PhantomData)
-            }
+        handle! {
+            $(#[$doc])*
+            ///
+            /// [`Element`] says how `T` is stored. A missing key counts as empty.
+            $name<T>, $create
         }
 
         impl<T> $name<T> {
-            pub(in crate::embed) fn key(&self) -> &[u8] {
-                &self.0.name
-            }
-
             /// The number of elements.
             pub async fn len(&self) -> Result<usize> {
                 self.0.call($len_command, &[]).await?.integer()
@@ -152,22 +143,43 @@ macro_rules! handle {
                 Ok(self.len().await? == 0)
             }
         }
+    };
+    ($(#[$doc:meta])* $name:ident $(<$T:ident>)?, $create:ident) => {
+        $(#[$doc])*
+        ///
+        #[doc = concat!("[`DistributedCache::", stringify!($create), "`] creates it.")]
+        /// Each call is atomic and linearizable. To delete the whole key or to let it expire, use
+        /// [`DistributedCache::delete`] and [`DistributedCache::expire`].
+        pub struct $name<$($T)?>(Key, PhantomData<fn() $(-> $T)?>);
 
-        impl<T> Readable for $name<T> {}
+        impl DistributedCache {
+            #[doc = concat!("The [`", stringify!($name), "`](struct@", stringify!($name), ") under `key`.")]
+            pub fn $create<$($T: Element)?>(&self, key: impl AsRef<[u8]>) -> $name<$($T)?> {
+                $name(Key::new(self, key.as_ref()), PhantomData)
+            }
+        }
 
-        impl<T> sealed::Readable for $name<T> {
+        impl<$($T)?> $name<$($T)?> {
+            pub(in crate::embed) fn key(&self) -> &[u8] {
+                &self.0.name
+            }
+        }
+
+        impl<$($T)?> Readable for $name<$($T)?> {}
+
+        impl<$($T)?> sealed::Readable for $name<$($T)?> {
             fn through(&self, cache: &DistributedCache) -> Self {
                 $name(Key { cache: cache.clone(), name: self.0.name.clone() }, PhantomData)
             }
         }
 
-        impl<T> Clone for $name<T> {
+        impl<$($T)?> Clone for $name<$($T)?> {
             fn clone(&self) -> Self {
                 $name(self.0.clone(), PhantomData)
             }
         }
 
-        impl<T> Debug for $name<T> {
+        impl<$($T)?> Debug for $name<$($T)?> {
             fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 f.debug_tuple(stringify!($name)).field(&self.0.name).finish()
             }
