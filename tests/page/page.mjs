@@ -202,6 +202,9 @@ async function testKeys(browser, page) {
       const pages = await allPages(page, add.split(" ")[1]);
       assert.deepEqual([pages.length > 1, pages.flat().sort()], [true, names], add);
     }
+    const stored = [...document, "\\x0a\n<img src=x>"];
+    await send(nodes[1], [`JSON.SET v:document $ '${JSON.stringify(stored)}'`]);
+    assert.equal((await allPages(page, "v:document")).join(""), JSON.stringify(stored, null, 2));
     assert.equal((await allPages(page, "v:long")).join(""), JSON.stringify(document, null, 2));
     await page.getByRole("button", { name: "Previous page" }).click();
     await shows(page, "#value", /This is page 3\./);

@@ -3,7 +3,7 @@
 use super::keys::{MAX_NAME_BYTES, MAX_TEXT_BYTES, number, pipeline, select, text};
 use super::query::Query;
 use crate::import::client::{Client, Value, reply};
-use crate::import::input::Input;
+use crate::import::input::{Input, length};
 use crate::key_text::{end_of_characters, readable};
 use serde::{Deserialize, Serialize};
 use std::io::{self, ErrorKind, Read};
@@ -15,7 +15,7 @@ const MAX_REPLY_BYTES: u64 = 2 << 20;
 #[derive(Serialize, Deserialize)]
 pub(crate) struct ValueBody {
     r#type: String,
-    /// Bytes of a string, or elements.
+    /// Bytes of a string or document, or elements.
     length: i64,
     /// A part of a string, or the parts of each element.
     rows: Vec<Vec<String>>,
@@ -41,7 +41,8 @@ pub(super) fn page(client: &mut Client, query: &Query) -> io::Result<ValueBody> 
         "hash" => ("HLEN", format!("HSCAN KEY {from} COUNT {most}"), 2),
         "zset" => ("ZCARD", format!("ZRANGE KEY {from} {last} WITHSCORES"), 2),
         "stream" => ("XLEN", format!("XREVRANGE KEY {newest} - COUNT {}", most + 1), 1),
-        _ => return Err(io::Error::new(ErrorKind::NotFound, "there is no such key")),
+        "ReJSON-RL" => return document(client, &key, kind, from),
+        _ => return Err(no_key()),
     };
     let length = number(&client.call(&[count.as_bytes(), &key[0]])?.checked()?).unwrap_or(0);
     client.write(&pipeline(&read, &key).bytes)?;
@@ -75,6 +76,27 @@ pub(super) fn page(client: &mut Client, query: &Query) -> io::Result<ValueBody> 
     };
     let complete = given.is_none() && cursor.is_none() && (length == 0 || !rows.is_empty());
     Ok(ValueBody { r#type: kind, length, rows, complete, cursor })
+}
+
+fn no_key() -> io::Error {
+    io::Error::new(ErrorKind::NotFound, "there is no such key")
+}
+
+/// A part of its text, as for a string. Only that part is kept in memory.
+fn document(client: &mut Client, key: &[Vec<u8>], kind: String, from: u64) -> io::Result<ValueBody> {
+    client.write(&pipeline("JSON.GET KEY", key).bytes)?;
+    let input = &mut client.input;
+    if input.peek()? != Some(b'$') {
+        return Err(reply(input, 0)?.checked().err().unwrap_or_else(no_key));
+    }
+    let len = length(&input.line()?[1..], usize::MAX).map_err(|_| no_key())?;
+    let from = from.min(len);
+    input.pieces(from, |_| Ok(()))?;
+    let bytes = input.bytes((len - from).min(MAX_TEXT_BYTES as u64 + 1))?;
+    let end = end_of_characters(&bytes, MAX_TEXT_BYTES);
+    let cursor = (end < bytes.len()).then(|| (from + end as u64).to_string());
+    let rows = vec![vec![String::from_utf8_lossy(&bytes[..end]).into_owned()]];
+    Ok(ValueBody { r#type: kind, length: len as i64, rows, complete: from == 0 && cursor.is_none(), cursor })
 }
 
 fn texts(parts: &[Value]) -> Vec<String> {

@@ -164,7 +164,11 @@ function isJson(text, isWhole) {
  */
 function formatted(pages, isWhole) {
   const texts = pages.map((text) => text.replace(/(\\x0d)?\\x0a/g, "\n").replaceAll("\\x09", "\t"));
-  if (!isJson(texts[0], isWhole)) return texts[texts.length - 1];
+  return isJson(texts[0], isWhole) ? lastIndented(texts) : texts[texts.length - 1];
+}
+
+/** @param {string[]} texts */
+function lastIndented(texts) {
   return indented(texts.join("")).slice(indented(texts.slice(0, -1).join("")).length);
 }
 
@@ -187,12 +191,14 @@ async function openValue(name, earlier = []) {
 function showValue(name, pages) {
   const { $, html } = page;
   const value = pages[pages.length - 1];
-  const isString = value.type === "string";
+  const isDocument = value.type === "ReJSON-RL";
+  const isString = value.type === "string" || isDocument;
   const part = value.rows.length > 0 ? ` This is page ${pages.length}.` : " They are too large for this page.";
   const length = counted(value.length, isString ? "byte" : "element");
-  const note = html("p", { class: "note" }, `A ${value.type} with ${length}.`, value.complete ? "" : part);
+  const kind = isDocument ? "JSON document" : value.type;
+  const note = html("p", { class: "note" }, `A ${kind} with ${length}.`, value.complete ? "" : part);
   const texts = isString
-    ? [[formatted(pages.map(({ rows }) => rows.join("")), value.complete)]]
+    ? [[(isDocument ? lastIndented : formatted)(pages.map(({ rows }) => rows.join("")), value.complete)]]
     : value.rows.map((row) => row.map((text) => formatted([text], true)));
   const rows = texts.map((row) => html("tr", {}, row.map((text) => html("td", {}, code(text)))));
   /** @type {(text: string, disabled: boolean, onclick: () => unknown) => HTMLElement} */

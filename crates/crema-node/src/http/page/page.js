@@ -654,7 +654,8 @@ const EVENT_KINDS = {
   solved: ["good", "Solved"],
 };
 
-const TYPES = { string: "Strings", list: "Lists", hash: "Hashes", set: "Sets", zset: "Sorted sets", stream: "Streams" };
+const TYPES = { string: "Strings", list: "Lists", hash: "Hashes", set: "Sets", zset: "Sorted sets", stream: "Streams",
+  "ReJSON-RL": "JSON documents" };
 
 function showTypes() {
   const { types = [] } = state.overview;
