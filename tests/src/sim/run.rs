@@ -289,6 +289,7 @@ impl<'a> Run<'a> {
         let mut collections =
             has_collections.then(|| Collections::new(&mut world, rng.fork(), limits, !faults.has(Fault::Clock)));
         collections.iter_mut().filter(|_| faults.has(Fault::Merge)).for_each(|load| load.add_witness(&mut world));
+        collections.iter_mut().filter(|_| faults.has(Fault::Split)).for_each(|load| load.add_authors(&mut world));
         let pipelining =
             (plan.load == Load::Pipelines).then(|| Pipelining::new(&mut world, rng.fork(), FIRST_TIMER, &faults));
         let backups = (plan.load == Load::Backups).then(|| Backups::new(&mut world, rng.fork(), FIRST_TIMER));

@@ -4,6 +4,7 @@
 mod accounts;
 mod brief;
 mod cache;
+mod documents;
 mod jobs;
 mod members;
 pub(super) mod request;
@@ -19,6 +20,7 @@ use crema_core::{MonoTime, NodeId};
 use crema_shard::client::request::Pending;
 use crema_shard::sim::rng::Rng;
 use crema_shard::{ConnId, WaitSignal};
+use documents::{DocumentCommand, Documents};
 use jobs::{JobCommand, Jobs};
 use members::{MemberCommand, Members};
 pub(super) use request::send;
@@ -56,6 +58,7 @@ enum Role {
     /// Wakes them. After the load, it goes on until all are awake.
     Waker,
     Witness,
+    Author,
 }
 
 enum Command {
@@ -66,6 +69,7 @@ enum Command {
     Spread(SpreadCommand),
     Brief(BriefCommand),
     Witness(WitnessCommand),
+    Document(DocumentCommand),
     Sleep,
     Wake,
 }
@@ -99,6 +103,7 @@ pub struct Collections {
     spread: Spread,
     brief: Brief,
     witness: Witness,
+    documents: Documents,
     /// Of the open commands.
     replies: BTreeMap<ConnId, Pending>,
     /// The open reads at the end, by their connection.
@@ -145,6 +150,7 @@ impl Collections {
             spread: Spread::new(limits.keeps_keys(), is_cross_shard),
             brief: Brief::default(),
             witness: Witness::new(has_lifetimes),
+            documents: Documents::default(),
             replies: BTreeMap::new(),
             last_reads: BTreeMap::new(),
             outcomes: [0; 3],
@@ -154,9 +160,20 @@ impl Collections {
     /// Adds the client that checks merges, unless memory is limited.
     pub fn add_witness(&mut self, world: &mut World) {
         if self.limits.memory.max_memory == 0 {
-            world.remind(MS, FIRST_TIMER + self.clients.len() as u64);
-            self.clients.push(Client::connect(world, Role::Witness, *self.rng.pick(&world.alive())));
+            self.add(world, Role::Witness);
         }
+    }
+
+    /// Adds the clients of JSON documents, if commands may use several shards.
+    pub fn add_authors(&mut self, world: &mut World) {
+        if self.is_cross_shard {
+            (0..2).for_each(|_| self.add(world, Role::Author));
+        }
+    }
+
+    fn add(&mut self, world: &mut World, role: Role) {
+        world.remind(MS, FIRST_TIMER + self.clients.len() as u64);
+        self.clients.push(Client::connect(world, role, *self.rng.pick(&world.alive())));
     }
 
     /// Lets the client of this timer act. It starts a command only while the load is `active`.
@@ -185,6 +202,7 @@ impl Collections {
                 Role::Spreader => self.spread.next(&mut self.rng),
                 Role::Expirer => self.brief.begin(&mut self.rng, world.now()),
                 Role::Witness => self.witness.next(&mut self.rng, world.now()),
+                Role::Author => self.documents.next(&mut self.rng),
                 Role::Sleeper => ("blpop alarm bell clock 0".to_owned(), Command::Sleep),
                 Role::Waker => ("lpush alarm 1".to_owned(), Command::Wake),
             };
@@ -227,6 +245,9 @@ impl Collections {
             Some(Command::Spread(command)) => self.spread.ended(command, outcome),
             Some(Command::Brief(command)) => self.brief.ended(command, outcome, world.now()),
             Some(Command::Witness(command)) => self.witness.ended(command, outcome, world.now()).map(|()| None),
+            Some(Command::Document(command)) => {
+                self.documents.ended(command, outcome).map_or_else(unless_evicted, |()| Ok(None))
+            }
             Some(Command::Sleep | Command::Wake) => Ok(None),
         };
         match outcome {
