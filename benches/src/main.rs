@@ -14,6 +14,7 @@ mod fill;
 mod findings;
 mod flood;
 mod import;
+mod json;
 mod large;
 mod leaders;
 mod load;

@@ -19,7 +19,7 @@ const UNCOUNTED: Duration = Duration::from_micros(200);
 /// Of the times of [`CHANGES`] on a large and a small string.
 const MOST_RATIO: f64 = 2.0;
 /// Locks and rate limits take only their own strings, or no key.
-const TYPES: [&str; 8] = ["none", "string", "hyperloglog", "hash", "list", "set", "zset", "stream"];
+const TYPES: [&str; 9] = ["none", "string", "hyperloglog", "hash", "list", "set", "zset", "stream", "json"];
 const CHANGES: [&str; 6] =
     ["setbit k 7 1", "setrange k 5000 x", "append k x", "bitfield k incrby u8 800 1", "expire k 100", "rename k other"];
 
@@ -116,7 +116,11 @@ fn filled(elements: u32, bytes: usize) -> Result<Machine> {
     machine.run(&format!("setrange model-string {} x", bytes - 1))?;
     machine.run("pfadd model-hyperloglog a")?;
     machine.run("xgroup create model-stream g 0 mkstream")?;
+    machine.run(r#"json.set model-json $ {"a":[],"o":{},"n":1,"s":"x","t":true}"#)?;
     for i in 1..=elements {
+        machine.run_all(
+            [format!("json.arrappend model-json $.a {i}"), format!("json.set model-json $.o.{i} [{i}.5]")].into_iter(),
+        )?;
         let lines = [format!("hset model-hash {i} 1"), format!("rpush model-list {i}"), format!("sadd model-set {i}")];
         machine.run_all(
             lines.into_iter().chain([format!("zadd model-zset {i} {i}"), format!("xadd model-stream {i} f 1")]),
