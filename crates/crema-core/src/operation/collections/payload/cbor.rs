@@ -82,7 +82,8 @@ impl<'c> Converter<'c, '_> {
 
     /// Only those with the lowest byte first.
     fn typed_array(&mut self, tag: u64) -> Done {
-        let (width, read): (usize, fn(u64, usize) -> Option<Number>) = match tag {
+        type Read = fn(u64, usize) -> Option<Number>;
+        let (width, read): (usize, Read) = match tag {
             64 | 69..=71 => (1 << (tag % 4), |bits, _| Some(Number::Integer(bits.into()))),
             72 | 77..=79 => (1 << (tag % 4), |bits, width| {
                 Some(Number::Integer(i128::from(bits) << (128 - 8 * width) >> (128 - 8 * width)))
