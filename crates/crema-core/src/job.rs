@@ -15,6 +15,7 @@ mod clock;
 mod copies;
 mod division;
 mod handover;
+mod indexes;
 mod members;
 mod memory;
 mod offering;

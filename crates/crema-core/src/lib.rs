@@ -9,7 +9,7 @@
 //! arguments, so replicas have equal states, and a seed repeats a simulation.
 //!
 //! No module imports a higher one. From the bottom up: `base`, [`collection`] and [`value`]; [`store`] and [`extras`];
-//! `syntax` and [`resp`]; [`operation`]; [`command`]; [`log`]; [`job`]; [`state_machine`].
+//! `syntax` and [`resp`]; [`operation`]; [`command`]; [`log`]; [`search`]; [`job`]; [`state_machine`].
 
 mod base;
 pub mod collection;
@@ -21,6 +21,7 @@ pub mod log;
 pub mod operation;
 pub mod reply;
 pub mod resp;
+pub mod search;
 pub mod state_machine;
 pub mod store;
 pub mod syntax;

@@ -28,6 +28,7 @@ use crate::mutant::{Mutant, planted};
 use crate::operation::expiry::EntryTime;
 use crate::operation::state::State;
 use crate::reply::{Outcome, Reply};
+use crate::search::Indexes;
 use crate::slot::SlotRange;
 use crate::store::{Table, TableWriter, Writer};
 use crate::time::LogTime;
@@ -95,6 +96,8 @@ pub struct Applied {
     pub work: usize,
     /// The backups whose moment is the end of this entry.
     pub cuts: Vec<u64>,
+    /// The same for searches.
+    pub pins: Vec<crate::extras::Pin>,
     /// What its scripts and transactions have published, in their order.
     pub messages: Vec<Bytes>,
     /// The last entry with messages, up to this one. 0 without any.
@@ -135,6 +138,8 @@ pub struct StateMachine {
     removed: Removed,
     snapshot: Option<Snapshot>,
     pub(crate) extras: Extras,
+    /// `apply` never reads them.
+    pub indexes: Indexes,
     /// The entry after `applied`, while a worker has a part of it.
     unfinished: Option<Box<Unfinished>>,
     /// See [`StateMachine::take_child`] and [`StateMachine::supply`].
@@ -160,6 +165,7 @@ impl StateMachine {
             removed: Removed::default(),
             snapshot: None,
             extras: Extras::default(),
+            indexes: Indexes::default(),
             unfinished: None,
             neighbour: None,
         }
@@ -430,6 +436,7 @@ impl StateMachine {
         self.published.end_entry();
         self.published.cell().changed();
         former.abandon_snapshot();
+        self.table.discard([former.indexes.indexers() as Garbage]);
         self.table.discard(former.take_garbage().into_iter().chain(former.extras.offers.garbage()));
         self.table.discard(former.unfinished.take().map(|entry| Arc::new(std::sync::Mutex::new(entry)) as Garbage));
         former.table.table().clone()
@@ -441,6 +448,9 @@ impl StateMachine {
         self.abandon_snapshot();
         self.extras.restart();
         self.table.versions.begin_at(applied);
+        // Their versions belong to the old log.
+        self.indexes = Indexes::default();
+        self.indexes.follow(&mut self.table, self.extras.catalog.indexes());
         let published = Arc::new(Published::new(self.table.table().clone(), self.time().cutoff()));
         StateMachine {
             epoch,
@@ -621,12 +631,14 @@ impl Restore {
             checked: head.checked,
             limits: head.limits,
             removed: Removed::default(),
+            indexes: Indexes::default(),
             snapshot: None,
             extras,
             unfinished: None,
             neighbour: None,
         };
         machine.note_memory();
+        machine.indexes.follow(&mut machine.table, machine.extras.catalog.indexes());
         if machine.digest() != head.digest {
             return Err(CorruptSnapshot { chunk: next, reason: "the state has another digest" });
         }

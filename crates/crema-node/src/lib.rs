@@ -33,6 +33,7 @@
 //! | store values of my own types | [`DistributedCache::typed`] |
 //! | keep such values when their type changes | [`Typed::evolving`] |
 //! | read and change JSON by path | [`Document`] |
+//! | search text, tags and vectors | [`SearchIndex`] |
 //! | keep many elements under one key | [`Hash`](struct@Hash), [`List`], [`Set`], [`SortedSet`] |
 //! | pass jobs to workers, and lose none | [`Stream`], [`Consumer`] |
 //! | load a missing value once in the whole cluster | [`DistributedCache::get_or_load`] |
@@ -121,6 +122,7 @@ pub use embed::memberlist::{
 pub use embed::operate::RecoveryReport;
 pub use embed::readable::Readable;
 pub use embed::scan::{Ids, Scan};
+pub use embed::search::{Distance, Hit, Matches, Query, Schema, SearchIndex};
 #[cfg(feature = "sim")]
 pub use embed::sim;
 pub use embed::transaction::Transaction;

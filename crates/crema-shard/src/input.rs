@@ -178,6 +178,8 @@ pub enum TaskId {
     LongRead(u64),
     /// It applies entries, and is short. It needs a thread that no long task delays.
     Loan(JobId),
+    /// It brings indexes up to date. The number is that of its worker.
+    Indexing(u8),
 }
 
 /// A client connection or an embedded caller. Ids are unique within an incarnation. Requests of one connection take
@@ -275,4 +277,6 @@ pub enum Target {
     Nodes,
     /// As [`Target::Keys`], for reads of one key each. They see all shards at one moment. Needs cluster version 11.
     ValidatedRead,
+    /// A search in an index, from [`crema_core::search::Rounds::request`]. Needs cluster version 17.
+    Index,
 }

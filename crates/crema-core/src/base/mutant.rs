@@ -102,6 +102,14 @@ pub enum Mutant {
     DoubtEndsAtNewTime,
     /// Expiry and eviction remove the keys of a transaction in doubt.
     LockedKeyRemoved,
+    /// A search reads the present values, and not those of its moment.
+    SearchSeesLaterWrites,
+    /// A search over several shards does not compare their versions.
+    SearchReadsOnce,
+    /// After a split, an index keeps the documents of the other half.
+    SplitKeepsDocuments,
+    /// A search finds keys that have expired, until they are removed.
+    SearchFindsExpired,
     /// A write changes a key that a transaction in doubt has read.
     ReadKeysUnlocked,
     /// A run that spans shards writes behind a dropped command.
@@ -310,7 +318,7 @@ pub enum Mutant {
 
 impl Mutant {
     /// All faults.
-    pub const ALL: [Mutant; 150] = [
+    pub const ALL: [Mutant; 154] = [
         Mutant::AckBeforeApply,
         Mutant::ReusedReadContext,
         Mutant::PersistAfterSend,
@@ -359,6 +367,10 @@ impl Mutant {
         Mutant::OutcomeOverwritten,
         Mutant::DoubtEndsAtNewTime,
         Mutant::LockedKeyRemoved,
+        Mutant::SearchSeesLaterWrites,
+        Mutant::SearchReadsOnce,
+        Mutant::SplitKeepsDocuments,
+        Mutant::SearchFindsExpired,
         Mutant::ReadKeysUnlocked,
         Mutant::RunPassesDrop,
         Mutant::BlindWriteUnseen,

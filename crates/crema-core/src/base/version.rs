@@ -154,6 +154,8 @@ pub const SPANNING_RUN_VERSION: u32 = 17;
 pub const KEY_LOCK_VERSION: u32 = 17;
 /// The first version with JSON documents.
 pub const JSON_VERSION: u32 = 17;
+/// The first version with indexes.
+pub const SEARCH_VERSION: u32 = 17;
 
 /// For the tables of operations and commands, which do not compile with another number.
 pub(crate) const fn known(version: u32) -> u32 {

@@ -160,6 +160,8 @@ pub enum Parsed<'a> {
     Everywhere(Op<'a>),
     /// SCAN, KEYS or RANDOMKEY.
     Search(Box<Search>),
+    /// FT.SEARCH, or another command about an index.
+    Index(crate::operation::index::IndexCall<'a>),
     /// Nothing. Its row says what the node does.
     ForNode,
 }

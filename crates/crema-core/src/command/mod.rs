@@ -14,6 +14,7 @@ mod bits;
 mod call;
 mod coordination;
 mod footprint;
+mod indexes;
 mod keys;
 mod keyspace;
 mod kinds;

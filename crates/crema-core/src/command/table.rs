@@ -23,6 +23,7 @@ static TABLE: LazyLock<Table> = LazyLock::new(|| {
         ("bitmap", bits::ROWS),
         ("server", keyspace::ROWS),
         ("string", coordination::ROWS),
+        ("search", super::indexes::ROWS),
     ];
     let listed =
         typed.into_iter().chain(node::GROUPS).flat_map(|(group, rows)| rows.iter().map(move |row| (group, *row)));

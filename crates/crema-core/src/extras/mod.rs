@@ -33,6 +33,14 @@ use std::sync::Arc;
 /// The replies or effects of one request may have this part of the memory that a shard can get.
 const MEMORY_PARTS: u64 = 3;
 
+/// An applied [`crate::operation::index::PinIndex`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Pin {
+    pub(crate) id: u128,
+    pub(crate) index: (u8, bytes::Bytes),
+    pub(crate) cutoff: LogTime,
+}
+
 macro_rules! extras {
     ($($part:ident: $type:ty,)*) => {
         /// What entries read and write beside keys and values.
@@ -52,6 +60,8 @@ macro_rules! extras {
             pub(crate) is_write_set: bool,
             /// Until the end of their entry. See [`crate::Applied::cuts`].
             pub(crate) cuts: Vec<u64>,
+            /// The same for [`crate::Applied::pins`].
+            pub(crate) pins: Vec<Pin>,
             /// The same for [`crate::Applied::messages`].
             pub(crate) messages: Vec<bytes::Bytes>,
             /// While the request may be undone.

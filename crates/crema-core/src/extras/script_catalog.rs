@@ -1,15 +1,15 @@
-//! The stored scripts and function libraries of a shard. See `docs/design/scripts.md`.
+//! The scripts, function libraries and definitions of indexes of a shard. See `docs/design/scripts.md`.
 //!
 //! The catalog only stores their text. The leader has compiled it before.
 
 use super::part::{ItemKind, Part, Saved};
 use super::shared_map::SharedMap;
 use crate::error::{CodecError, OpError};
-use crate::syntax::List;
+use crate::syntax::{List, OwnedArgs};
 use crate::wire::{self, take};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -63,6 +63,17 @@ pub enum CatalogChange<'a> {
     FlushLibraries,
     /// The script counts as the newest one. From cluster version 17 on.
     UseScript(Sha),
+    /// Adds or replaces the definition of an index. From cluster version 17 on.
+    SetIndex {
+        /// Its database.
+        db: u8,
+        /// Its name.
+        #[serde(borrow, serialize_with = "wire::bytes")]
+        name: &'a [u8],
+        /// The arguments of FT.CREATE behind the name. Without any, the index is removed.
+        #[serde(borrow)]
+        definition: List<'a>,
+    },
 }
 
 impl CatalogChange<'_> {
@@ -71,6 +82,7 @@ impl CatalogChange<'_> {
         let (text, names) = match self {
             CatalogChange::AddScript { source: text, .. } | CatalogChange::DeleteLibrary(text) => (text.len(), 0),
             CatalogChange::PutLibrary { source, names, .. } => (source.len(), names.check()?),
+            CatalogChange::SetIndex { name, definition, .. } => (name.len(), definition.check()?),
             CatalogChange::FlushScripts | CatalogChange::FlushLibraries | CatalogChange::UseScript(_) => (0, 0),
         };
         if text.max(names) <= MAX_SOURCE_BYTES { Ok(text + names) } else { Err(CodecError::TooLarge) }
@@ -176,7 +188,10 @@ impl Library {
     }
 }
 
-/// The scripts and libraries of one shard.
+/// By database and name: the arguments of FT.CREATE behind the name.
+pub(crate) type Definitions = BTreeMap<(u8, Bytes), Arc<OwnedArgs>>;
+
+/// The scripts, libraries and definitions of one shard.
 #[derive(Clone, Debug, Default)]
 pub struct Catalog {
     evaluated: Scripts,
@@ -185,9 +200,44 @@ pub struct Catalog {
     /// The library of each function.
     functions: SharedMap<Bytes, Bytes>,
     library_bytes: usize,
+    indexes: Arc<Definitions>,
+    index_bytes: usize,
+    index_digest: u64,
 }
 
 impl Catalog {
+    /// Each change gives them another address, while a clone exists.
+    pub(crate) fn indexes(&self) -> &Arc<Definitions> {
+        &self.indexes
+    }
+
+    pub(crate) fn index_bytes(&self) -> usize {
+        self.index_bytes
+    }
+
+    fn set_index(&mut self, id: (u8, Bytes), definition: Option<Arc<OwnedArgs>>) {
+        let sums = |definition: &Arc<OwnedArgs>| {
+            let words = [&id.1[..]].into_iter().chain(definition.args().from(0));
+            words.fold((OVERHEAD, u64::from(id.0)), |(bytes, digest), word| {
+                (bytes + word.len(), xxh3_64_with_seed(word, digest))
+            })
+        };
+        let [old, new] = [self.indexes.get(&id), definition.as_ref()].map(|one| one.map_or((0, 0), sums));
+        (self.index_bytes, self.index_digest) = (self.index_bytes - old.0 + new.0, self.index_digest ^ old.1 ^ new.1);
+        let all = Arc::make_mut(&mut self.indexes);
+        match definition {
+            Some(definition) => all.insert(id, definition),
+            None => all.remove(&id),
+        };
+    }
+
+    /// Removes the definitions of these databases.
+    pub(crate) fn drop_indexes(self: &mut Arc<Self>, goes: impl Fn(u8) -> bool) {
+        for id in Vec::from_iter(self.indexes.keys().filter(|(db, _)| goes(*db)).cloned()) {
+            Arc::make_mut(self).set_index(id, None);
+        }
+    }
+
     /// The source of a script.
     pub fn script(&self, sha: &Sha) -> Option<&Bytes> {
         self.loaded.get(sha).or_else(|| self.evaluated.get(sha))
@@ -252,6 +302,10 @@ impl Catalog {
                 self.add_library(library);
             }
             CatalogChange::DeleteLibrary(name) => self.delete_library(name),
+            CatalogChange::SetIndex { db, name, definition } => {
+                let definition = (!definition.is_empty()).then(|| Arc::new(OwnedArgs::new(definition.iter())));
+                self.set_index((db, Bytes::copy_from_slice(name)), definition);
+            }
             CatalogChange::FlushLibraries => (self.libraries, self.functions, self.library_bytes) = Default::default(),
         }
         Ok(())
@@ -267,6 +321,11 @@ impl Catalog {
                 .iter()
                 .filter_map(|sha| Some((sha, others.get(sha)?)))
                 .for_each(|s| own.add(*s.0, s.1, limits));
+        }
+        for (id, definition) in other.indexes.iter() {
+            if !self.indexes.contains_key(id) {
+                self.set_index(id.clone(), Some(definition.clone()));
+            }
         }
         for library in other.libraries() {
             let is_new = self.library(&library.name).is_none()
@@ -292,7 +351,7 @@ impl Catalog {
     }
 
     fn bytes(&self) -> usize {
-        self.evaluated.bytes + self.loaded.bytes + self.library_bytes
+        self.evaluated.bytes + self.loaded.bytes + self.library_bytes + self.index_bytes
     }
 
     /// At most by how much a new script raises [`Part::used`].
@@ -312,7 +371,7 @@ impl Part for Arc<Catalog> {
 
     fn added_digest(&self) -> u64 {
         let all = self.evaluated.order.iter().chain(&self.loaded.order).chain(self.libraries().map(|l| &l.sha));
-        all.fold(self.evaluated.bytes as u64, |digest, sha| xxh3_64_with_seed(sha, digest))
+        all.fold(self.evaluated.bytes as u64, |digest, sha| xxh3_64_with_seed(sha, digest)) ^ self.index_digest
     }
 
     /// The items are the changes that turn an empty catalog into this one.
@@ -323,15 +382,22 @@ impl Part for Arc<Catalog> {
                 to.push(ITEM, &CatalogChange::AddScript { sha, source, loaded });
             }
         }
+        for ((db, name), definition) in self.indexes.iter() {
+            to.push(ITEM, &CatalogChange::SetIndex { db: *db, name, definition: List::Args(definition.args(), 0) });
+        }
         for library in self.libraries() {
-            let names = crate::syntax::OwnedArgs::new(library.names());
+            let names = OwnedArgs::new(library.names());
             let names = List::Args(names.args(), 0);
             to.push(ITEM, &CatalogChange::PutLibrary { sha: library.sha, source: &library.source, names });
         }
     }
 
     fn snapshot_version(&self) -> u8 {
-        if self.bytes() == 0 { 1 } else { 4 }
+        match self.bytes() {
+            0 => 1,
+            _ if self.indexes.is_empty() => 4,
+            _ => 12,
+        }
     }
 
     fn load_item(&mut self, _: u8, item: &Bytes) -> Option<()> {

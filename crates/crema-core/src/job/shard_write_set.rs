@@ -14,6 +14,7 @@ use crate::operation::scratch::Scratch;
 use crate::operation::state::{Budget, State};
 use crate::operation::work::Work;
 use crate::reply::{Outcome, Reply, decode_outcome, encode_outcome};
+use crate::search::{Indexers, PrivateIndexes};
 use crate::slot::SlotRange;
 use crate::store::{Access, Overlay, Reader, Table, Writer};
 use crate::wire::{put, take, take_count};
@@ -37,6 +38,7 @@ pub(super) fn work_of_write(bytes: u64) -> usize {
 #[derive(Debug)]
 pub struct Base {
     pub(crate) table: Arc<Table>,
+    pub(crate) indexers: Indexers,
     /// Only what [`Extras::for_write_set`] keeps, and in a cross-shard transaction the watches.
     pub(crate) extras: Extras,
     pub(crate) time: EntryTime,
@@ -47,13 +49,14 @@ pub struct Base {
 impl Clone for Base {
     fn clone(&self) -> Base {
         let extras = Extras { watches: self.extras.watches.clone(), ..self.extras.for_write_set() };
-        Base { table: self.table.clone(), extras, ..*self }
+        Base { table: self.table.clone(), indexers: self.indexers.clone(), extras, ..*self }
     }
 }
 
 /// See the module documentation.
 pub struct ShardWriteSet {
     pub(super) overlay: Overlay,
+    indexes: PrivateIndexes,
     pub(super) extras: Extras,
     pub(super) time: EntryTime,
     limits: MemoryLimits,
@@ -76,10 +79,19 @@ pub struct Executed {
 
 impl ShardWriteSet {
     /// A write set without changes.
-    pub fn new(Base { table, extras, time, limits, position }: Base) -> ShardWriteSet {
+    pub fn new(Base { table, indexers, extras, time, limits, position }: Base) -> ShardWriteSet {
         let used_at_start = extras.used(Reader::Table(&table), limits);
         let overlay = Overlay::new(table, Access::Local);
-        ShardWriteSet { overlay, extras, time, limits, position, used_at_start, earlier_work: 0 }
+        ShardWriteSet {
+            overlay,
+            extras,
+            indexes: PrivateIndexes::new(indexers),
+            time,
+            limits,
+            position,
+            used_at_start,
+            earlier_work: 0,
+        }
     }
 
     /// For the next job, with the time and the position of its base.
@@ -98,7 +110,13 @@ impl ShardWriteSet {
             ..Extras::default()
         };
         extras.changes.watch(u64::MAX);
-        ShardWriteSet { overlay: Overlay::for_copies(), extras, limits: MemoryLimits::default(), ..*self }
+        ShardWriteSet {
+            overlay: Overlay::for_copies(),
+            indexes: PrivateIndexes::default(),
+            extras,
+            limits: MemoryLimits::default(),
+            ..*self
+        }
     }
 
     /// Executes a checked ops block for a job on another node. It takes as long as a long request.
@@ -148,6 +166,11 @@ impl ShardWriteSet {
         let (edits, bytes, work_before) = (self.overlay.edits(), self.overlay.held(), budget.all_work());
         let events = if self.extras.changes.recording() { op.events() } else { Default::default() };
         let reply = op.execute(&mut State { events, ..self.state(limits) }, budget).unwrap_or_else(Reply::Error);
+        if let (Op::AskIndex(ask), Reply::Nil) = (op, &reply) {
+            let cutoff = self.time.paused_until(self.extras.paused_until).cutoff();
+            let reply = self.indexes.answer(ask, (&mut self.overlay, self.extras.catalog.indexes(), cutoff), budget);
+            return (reply.unwrap_or_else(Reply::Error), 0);
+        }
         let changes_extras = matches!(
             op,
             Op::ChangeCatalog(_)
@@ -158,6 +181,7 @@ impl ShardWriteSet {
                 | Op::UseTime(_)
                 | Op::Message(_)
                 | Op::Cut(_)
+                | Op::PinIndex(_)
                 | Op::RaiseToken(_)
                 | Op::PauseExpiry(_)
         );

@@ -16,14 +16,18 @@ use crate::log::codec::{MAX_SHARD_WIDE_OPS, OpsRef, encode_each};
 use crate::mutant::{Mutant, planted};
 use crate::operation::collections::across::{self, WriteSets};
 use crate::operation::expiry::EntryTime;
+use crate::operation::index::IndexCall;
 use crate::operation::keyspace::AllKeys;
 use crate::operation::message::Message;
+use crate::operation::script::Sender;
 use crate::operation::script::{ChangeCatalog, RunScript};
 use crate::operation::state::Budget;
 use crate::operation::work::Work;
 use crate::operation::{Op, Scope};
 use crate::reply::Reply;
+use crate::resp::{encode::Proto, format};
 use crate::slot::SlotRange;
+use crate::syntax::flags::Format;
 use crate::time::WallTime;
 use crate::version::LogVersion;
 use bytes::BytesMut;
@@ -129,6 +133,14 @@ impl WriteSet {
             self.count_reply(&reply, &mut bytes).then_some(reply)
         };
         ops.iter().map_while(counted).collect()
+    }
+
+    /// Executes a command about an index. A limit ends the script.
+    pub fn call_index(&self, call: IndexCall<'_>) -> Reply {
+        match crate::search::execute(call, self) {
+            limit @ Reply::Error(_) => self.refuse(limit),
+            reply => reply,
+        }
     }
 
     /// Ends the script if it has added data, and has locked a shard with full disks. An operation locks its shards.
@@ -411,7 +423,14 @@ impl WriteSet {
     ) -> Result<(), Reply> {
         reply.clear();
         self.tally.borrow_mut().may_overdraw = false;
-        let result = engine.run(script, self, reply);
+        let result = match script {
+            RunScript { sender: Sender::Searcher { resp3, allowed }, db, command, .. } => {
+                let answer = self.call_index(IndexCall { db, resp3, command, allowed });
+                format::reply(reply, Proto::resp3_if(resp3), &answer, Format::Plain, "");
+                Ok(())
+            }
+            _ => engine.run(script, self, reply),
+        };
         self.record_time(script);
         // The engine does not know why it had to stop.
         self.check()?;
@@ -582,6 +601,9 @@ impl WriteSet {
                 .unwrap_or_else(|| self.on_copies(op));
         }
         let replies = self.execute_at(owners.into_iter().map(|owner| (Some(owner), op)));
+        if let Op::AskIndex(_) = op {
+            return Reply::Array(replies);
+        }
         if let Op::AllKeys(_) = op {
             return self.check().map_or_else(|error| error, |()| AllKeys::unite(&replies));
         }

@@ -15,10 +15,11 @@ use crate::mutant::{Mutant, planted};
 use crate::operation::blocking::serving;
 use crate::operation::dump::whole_body;
 use crate::operation::expiry::EntryTime;
-use crate::operation::rdb::file::{FileWriter, Flavour, SCRIPT_FIELD, TOKEN_FIELD};
+use crate::operation::rdb::file::{FileWriter, Flavour, INDEX_FIELD, SCRIPT_FIELD, TOKEN_FIELD};
 use crate::operation::state::State;
 use crate::operation::work::Work;
-use crate::slot::SLOT_COUNT;
+use crate::resp::encode;
+use crate::slot::{SLOT_COUNT, Slot, slots_of};
 use crate::store::{RecordBytes, RecordView, Writer};
 use crate::time::{LogTime, has_expired};
 use std::collections::btree_map::Entry;
@@ -162,6 +163,17 @@ impl Export {
         }
         if head.range.start == 0 {
             extras.catalog.libraries().for_each(|library| self.output.file.library(&library.source));
+        }
+        for ((db, name), definition) in
+            extras.catalog.indexes().iter().filter(|((db, _), _)| head.range.contains(Slot(slots_of(*db).start)))
+        {
+            let (mut words, db) = (bytes::BytesMut::new(), db.to_string());
+            encode::array(&mut words, 2 + definition.args().len());
+            [db.as_bytes(), name]
+                .into_iter()
+                .chain(definition.args().from(0))
+                .for_each(|word| encode::bulk(&mut words, word));
+            self.output.file.field(INDEX_FIELD, &words);
         }
         // Tokens follow the log time, and the log time of another cluster can be behind.
         self.highest_token = self.highest_token.max(extras.last_token).max(head.log_time.0);

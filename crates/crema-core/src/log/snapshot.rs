@@ -16,7 +16,7 @@
 //! | 1 sessions | sessions, each `u32` length and bytes (`Sessions::encode`) |
 //! | 2 records | records, each `u32` length and bytes (`RecordBytes`), in no order |
 //! | 3 trailer | chunks (`u32`, this one included), records (`u64`), digest of the state (`u64`) |
-//! | 4 catalog | from version 4 on: scripts and libraries, each `u32` length and bytes (`CatalogChange`) |
+//! | 4 catalog | from version 4 on: scripts and libraries (from version 12 on, also definitions of indexes), each `u32` length and bytes (`CatalogChange`) |
 //! | 5 watches | from version 4 on: watches, each `u32` length and bytes (`Watches::save`) |
 //! | 6 trees | from version 5 on: a run of items (from version 7 on, also pages of a string), then their record, which is empty if more items follow; each with its `u32` length |
 //! | 7 waiters | from version 5 on: leases, ready keys and waiters, each `u32` length and bytes (`Waiters::save`) |

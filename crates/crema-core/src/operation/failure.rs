@@ -41,7 +41,7 @@ impl<T: Into<Refused>> From<T> for Failure {
 }
 
 impl Failure {
-    pub(super) fn into_reply(self) -> Result<Reply, Unread> {
+    pub(crate) fn into_reply(self) -> Result<Reply, Unread> {
         self.into_reply_within(MAX_ERROR_BYTES)
     }
 

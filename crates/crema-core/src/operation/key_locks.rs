@@ -65,7 +65,10 @@ impl Op<'_> {
     pub(crate) fn needs_only_its_keys(&self) -> bool {
         match self.scope() {
             Scope::Key(_) | Scope::Keys(_) => !self.has_undeclared_keys(),
-            _ => matches!(self, Op::UseTime(_) | Op::IfUnchanged(_) | Op::AndUnchanged(_) | Op::Unwatch(_)),
+            _ => matches!(
+                self,
+                Op::UseTime(_) | Op::IfUnchanged(_) | Op::AndUnchanged(_) | Op::Unwatch(_) | Op::PinIndex(_)
+            ),
         }
     }
 }

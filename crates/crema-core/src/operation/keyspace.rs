@@ -210,6 +210,7 @@ impl Flush {
     pub(super) fn write(&self, state: &mut State<'_>, budget: &mut Budget) -> Result<Reply, OpError> {
         budget.spend(state.store.reader().range().len() * FLUSHED_SLOT_WORK);
         state.store.flush(self.db);
+        state.extras.catalog.drop_indexes(|db| self.db.is_none_or(|flushed| flushed == db));
         state.extras.notify(Notice::Flushed(self.db));
         Ok(Reply::Ok)
     }

@@ -2,6 +2,7 @@
 
 use super::collections::blocking;
 use super::expiry::SetExpire;
+use super::index;
 use super::keys::ExpireCond;
 use super::state::{Budget, State, Unread, View};
 use super::*;
@@ -98,6 +99,8 @@ operations! {
     83 since 17 list CountFunctions(script::CountFunctions) on slot, checks nothing, returns no_value;
     84 since 17 list GetChanged(string::GetChanged<'a>) on key, checks nothing, returns value;
     85 since 17 list KeyLocks(key_locks::KeyLocks<'a>) on slot, checks content, returns no_value;
+    86 since 17 list AskIndex(index::AskIndex<'a>) on scope, checks content, returns value;
+    87 since 17 write PinIndex(index::PinIndex<'a>) on scope, checks content, returns no_value;
 }
 
 /// Wire codes from the list above.
@@ -118,6 +121,9 @@ impl<'a> Op<'a> {
             | Op::WriteCollections(collections::WriteCollections(command)) => command.needs_version(),
             Op::Block(block) => block.needs_version(),
             Op::BitOp(op) if op.combine.is_of_redis_8() => crate::version::REDIS_8_VERSION,
+            Op::RunScript(script::RunScript { sender: script::Sender::Searcher { .. }, .. }) => {
+                crate::version::SEARCH_VERSION
+            }
             Op::RunScript(script) if script.sender.user().is_some() => crate::version::USERS_VERSION,
             _ => 1,
         };
@@ -318,7 +324,7 @@ impl<'a> Op<'a> {
     pub(crate) fn is_slow(&self) -> bool {
         match self.scope() {
             Scope::Cursor(..) => true,
-            Scope::Database(_) | Scope::Everything => self.is_write(),
+            Scope::Database(_) | Scope::Everything => self.is_write() || matches!(self, Op::AskIndex(_)),
             Scope::Key(_) | Scope::Keys(_) | Scope::Slot(_) => false,
         }
     }

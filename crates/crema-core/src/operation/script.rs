@@ -42,6 +42,14 @@ pub enum Sender<'a> {
         #[serde(borrow, serialize_with = "wire::bytes")]
         user: &'a [u8],
     },
+    /// The command is about an index, and needs no engine. Needs cluster version 17.
+    Searcher {
+        /// Whether it speaks RESP3.
+        resp3: bool,
+        /// See [`super::index::IndexCall::allowed`].
+        #[serde(borrow)]
+        allowed: List<'a>,
+    },
 }
 
 impl<'a> Sender<'a> {
@@ -56,7 +64,7 @@ impl<'a> Sender<'a> {
 
     /// Whether it speaks RESP3.
     pub fn resp3(self) -> bool {
-        matches!(self, Sender::Resp3 | Sender::Restricted { resp3: true, .. })
+        matches!(self, Sender::Resp3 | Sender::Restricted { resp3: true, .. } | Sender::Searcher { resp3: true, .. })
     }
 
     /// `None` if it has all rights.
@@ -79,7 +87,8 @@ impl<'a> RunScript<'a> {
         if self.db >= DATABASES {
             return Err(CodecError::Malformed);
         }
-        Ok(self.command.check()? + self.sender.user().map_or(0, <[u8]>::len))
+        let allowed = if let Sender::Searcher { allowed, .. } = self.sender { allowed.check()? } else { 0 };
+        Ok(self.command.check()? + allowed + self.sender.user().map_or(0, <[u8]>::len))
     }
 }
 
@@ -138,7 +147,7 @@ impl<'a> ChangeCatalog<'a> {
     }
 
     pub(super) fn scope(&self) -> Scope<'a> {
-        Scope::Everything
+        if let CatalogChange::SetIndex { db, .. } = self.0 { Scope::Database(db) } else { Scope::Everything }
     }
 
     pub(super) fn check(&self) -> Result<usize, CodecError> {

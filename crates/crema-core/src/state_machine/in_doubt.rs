@@ -98,6 +98,8 @@ fn apply(doubt: &Doubt, range: SlotRange, state: &mut State<'_>) {
                 Effects::apply_one(Take(Block { id: UNUSED_ID, ..block }).into(), state);
                 state.extras.waiters.orphan(UNUSED_ID, state.position, doubt.log_time);
             }
+            // Other keys have changed since its moment.
+            Op::PinIndex(_) => {}
             op => Effects::apply_one(op, state),
         }
     }

@@ -66,7 +66,7 @@ impl StateMachine {
     fn base_without_watches(&self, stamp: LogTime, wall_offset: i64) -> Base {
         let time = EntryTime::new(self.log_time.max(stamp), wall_offset);
         let (table, extras) = (self.table().clone(), self.extras.for_write_set());
-        Base { table, extras, time, limits: self.limits, position: self.position() }
+        Base { table, extras, time, indexers: self.indexes.indexers(), limits: self.limits, position: self.position() }
     }
 
     /// The time of its last script that has asked for one.

@@ -186,6 +186,7 @@ impl StateMachine {
         current: Current,
         next: Result<Option<Wait>, CodecError>,
     ) -> Result<Progress, CorruptEntry> {
+        self.indexes.follow(&mut self.table, self.extras.catalog.indexes());
         let Some(wait) = next.map_err(|error| CorruptEntry { index: current.index.0, reason: error.to_string() })?
         else {
             if !self.extras.messages.is_empty() && self.version().at_least(crate::version::LOST_MESSAGE_VERSION) {
@@ -194,7 +195,13 @@ impl StateMachine {
             self.end_entry(current.index);
             let (cuts, messages) = (std::mem::take(&mut self.extras.cuts), std::mem::take(&mut self.extras.messages));
             let last_message = self.extras.last_message.0;
-            return Ok(Progress::Applied(Applied { cuts, messages, last_message, ..current.result }));
+            return Ok(Progress::Applied(Applied {
+                cuts,
+                messages,
+                pins: std::mem::take(&mut self.extras.pins),
+                last_message,
+                ..current.result
+            }));
         };
         let runner = match &wait {
             Wait::Joining(task) => task.runner(),
@@ -293,9 +300,10 @@ impl StateMachine {
         mut executed: Box<Executed>,
     ) -> Result<Option<Wait>, CodecError> {
         if let Some(extras) = executed.extras.take() {
-            let Extras { watches, catalog, last_token, paused_until, waiters, cuts, script_clock, .. } = extras;
+            let Extras { watches, catalog, last_token, paused_until, waiters, cuts, script_clock, pins, .. } = extras;
             self.extras.script_clock = script_clock;
             self.extras.cuts.extend(cuts);
+            self.extras.pins.extend(pins);
             (self.extras.waiters, self.extras.paused_until) = (waiters, paused_until);
             (self.extras.watches, self.extras.catalog, self.extras.last_token) = (watches, catalog, last_token);
         }
@@ -354,7 +362,7 @@ pub(super) fn change_on_worker(
     bytes: usize,
     change: impl FnOnce(&mut State<'_>) + Send + 'static,
 ) -> Wait {
-    let Base { table, mut extras, time, limits, position } = machine.base_for_worker(index);
+    let Base { table, mut extras, time, limits, position, .. } = machine.base_for_worker(index);
     let run = move || {
         let mut overlay = Overlay::new(table, Access::Logged);
         change(&mut State::new(Writer::Overlay(&mut overlay), &mut extras, time, limits, position));
@@ -370,7 +378,7 @@ fn portion_bytes() -> usize {
 
 /// Runs on a worker. The request's upload had `freed` bytes, which the leader counts until the request has succeeded.
 fn execute(base: Base, ops: &[u8], headroom: u64, freed: u64) -> Option<Box<Executed>> {
-    let Base { table, mut extras, time, limits, position } = base;
+    let Base { table, mut extras, time, limits, position, .. } = base;
     let ops = Ops::parse(ops).ok().filter(|ops| ops.iter().all(|op| op.may_be_long() && op.belongs_to(&table)))?;
     let (mut overlay, mut budget) = (Overlay::new(table, Access::Logged), Budget::long(&extras, usize::MAX));
     let used = extras.used(Reader::Overlay(&overlay), limits);

@@ -95,6 +95,7 @@ impl StateMachine {
         }
         self.abandon_snapshot();
         self.table.shift_times(ms, |collection| collections::shifted(collection, ms));
+        self.indexes.follow(&mut self.table, self.extras.catalog.indexes());
         (self.log_time.0, self.wall_offset) = (shifted(self.log_time.0, ms), self.wall_offset.saturating_sub(ms));
         let extras = &mut self.extras;
         extras.paused_until.0 = shifted(extras.paused_until.0, ms);
@@ -129,12 +130,15 @@ impl StateMachine {
     fn take_slots(&mut self, right: &mut StateMachine) {
         [&mut *self, &mut *right].into_iter().for_each(StateMachine::abandon_snapshot);
         right.published.retire();
+        let former = [&*self, &*right].map(|half| (half.indexes.indexers(), half.range));
         let table = std::mem::replace(&mut right.table, crate::store::TableWriter::new(SlotRange::default(), 0));
         self.together(true, |machine| {
             machine.table.unite(table);
             machine.publish_cutoff();
         });
         self.range.end = right.range.end;
+        Arc::make_mut(&mut self.extras.catalog).unite(&right.extras.catalog);
+        self.indexes.renew(&mut self.table, self.extras.catalog.indexes(), &former);
     }
 
     pub(super) fn unite(&mut self, mut right: StateMachine, shard: ShardId, end: Position) {
@@ -144,8 +148,7 @@ impl StateMachine {
         self.extras.paused_until = self.extras.paused_until.min(right.extras.paused_until);
         self.take_slots(&mut right);
         let position = Position { epoch: self.epoch, index: self.table.versions.at };
-        let Extras { last_token, headroom, sessions, trackers, catalog, watches, waiters, changes, commits, .. } =
-            right.extras;
+        let Extras { last_token, headroom, sessions, trackers, watches, waiters, changes, commits, .. } = right.extras;
         let own = &mut self.extras;
         if !planted(Mutant::MergeKeepsLeftToken) {
             own.last_token = own.last_token.max(last_token);
@@ -160,7 +163,7 @@ impl StateMachine {
         own.commits.inherited.retain(|(participant, _)| *participant != shard);
         own.splits.inherited_until = Some(LogTime(self.log_time.0 + SESSION_REPLY_MS));
         own.trackers.unite(trackers);
-        Arc::make_mut(&mut own.catalog).unite(&catalog);
+
         own.waiters.unite(waiters, position);
         own.changes.absorb(changes, (Slot(right.range.start), end), self.log_time);
         own.watches.unite(watches, self.log_time);

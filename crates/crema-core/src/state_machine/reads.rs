@@ -11,14 +11,17 @@ use crate::log::codec::OpsRef;
 use crate::operation::Op;
 use crate::operation::cross_shard::Version;
 use crate::operation::expiry::EntryTime;
+use crate::operation::index::AskIndex;
 use crate::operation::scratch::Scratch;
 use crate::operation::state::{Budget, Unread, View};
 use crate::operation::work::Work;
 use crate::reply::Reply;
+use crate::search::ShardView;
 use crate::store::{Access, Overlay, Reader};
 use crate::time::{LogTime, has_expired};
 use crate::version::LogVersion;
 use bytes::Bytes;
+use std::sync::Arc;
 
 /// Result of a read.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -65,6 +68,8 @@ pub struct LongRead {
     copies: Overlay,
     /// The replies of its `Version` operations.
     versions: Vec<Reply>,
+    /// What a search has instead of copies.
+    shard_view: Option<Arc<ShardView>>,
     time: EntryTime,
     now: LogTime,
     version: LogVersion,
@@ -85,9 +90,19 @@ impl LongRead {
         self.ops.len() + self.copies.own_bytes()
     }
 
+    /// Whether it must not run yet.
+    pub fn awaits_build(&self) -> bool {
+        self.shard_view.as_ref().is_some_and(|shard_view| shard_view.awaits_build())
+    }
+
+    /// Whether it asks an index.
+    pub fn is_search(&self) -> bool {
+        self.shard_view.is_some()
+    }
+
     /// Takes long. `room` is as in [`StateMachine::read_within`]. A reply of more than `most` bytes is an error.
     pub fn run(self, room: usize, most: usize) -> ReadResult {
-        let LongRead { ops, mut copies, versions, time, now, version, position, gets_no_room } = self;
+        let LongRead { ops, mut copies, shard_view, versions, time, now, version, position, gets_no_room } = self;
         let Ok(ops) = OpsRef::trusted(&ops) else { return ReadResult::NeedsLog };
         let (store, extras, mut versions) = (Reader::Overlay(&copies), &Extras::default(), versions.into_iter());
         let view = View { store, access: Access::Peek, time, now, extras, version, position };
@@ -95,7 +110,8 @@ impl LongRead {
         if gets_no_room {
             budget.work.scratch = Scratch::limited_to(most as u64);
         }
-        let result = read_all(ops, view, &mut budget, |_| Ok(versions.next().unwrap_or(Reply::Nil)));
+        let result =
+            read_all(ops, view, &mut budget, |_| Ok(versions.next().unwrap_or(Reply::Nil)), |_| shard_view.clone());
         match result {
             _ if !copies.take_misses().is_empty() => ReadResult::NeedsLog,
             Ok(_) if budget.used() > room => ReadResult::Larger(budget.used()),
@@ -133,7 +149,9 @@ impl StateMachine {
         let first = ops.iter().next();
         let mut budget = match first {
             _ if !view.version.allows_large() => Budget::with(RequestLimits::REAL.plain, room),
-            Some(op) if ops.len() > 1 || op.keys().next().is_some() || matches!(op, Op::AllKeys(_)) => {
+            Some(op)
+                if ops.len() > 1 || op.keys().next().is_some() || matches!(op, Op::AllKeys(_) | Op::AskIndex(_)) =>
+            {
                 Budget::short(view.version, room)
             }
             // Such a read limits itself, but a waiter can get a large element.
@@ -145,7 +163,13 @@ impl StateMachine {
             Some(Op::Served(served)) => served.waits(self.waiters()),
             _ => false,
         };
-        let reply = read_all(ops, view, &mut budget, |key| self.version_of(key, view));
+        let reply = read_all(
+            ops,
+            view,
+            &mut budget,
+            |key| self.version_of(key, view),
+            |ask| self.indexes.shard_view(ask, self.table(), view),
+        );
         work.0 += budget.work_beside_copies();
         match reply {
             Ok(_) if budget.used() > room => ReadResult::Larger(budget.used()),
@@ -175,7 +199,12 @@ impl StateMachine {
         let view = self.view(estimate, finalised);
         check_locks(ops, view)?;
         let (mut copies, mut versions, mut keys) = (Overlay::for_copies(), Vec::new(), 0);
+        let mut shard_view = None;
         for op in ops.iter() {
+            if let (Op::AskIndex(ask), 1) = (op, ops.len()) {
+                shard_view = self.indexes.shard_view(ask, self.table(), view);
+                continue;
+            }
             if let Op::Version(Version { key }) = op {
                 versions.push(self.version_of(key, view).or(Err(ReadResult::NeedsAdvance))?);
                 continue;
@@ -203,6 +232,7 @@ impl StateMachine {
         Ok(LongRead {
             gets_no_room: self.limits.max_bytes != 0 && self.limits.policy == LimitPolicy::Refuse,
             ops: bytes.clone(),
+            shard_view,
             copies,
             versions,
             time: self.time(),
@@ -252,10 +282,14 @@ fn read_all(
     view: View<'_>,
     budget: &mut Budget,
     mut version_of: impl FnMut(KeyRef<'_>) -> Result<Reply, Unread>,
+    shard_view_for: impl Fn(AskIndex<'_>) -> Option<Arc<ShardView>>,
 ) -> Result<Reply, Unread> {
     let mut one = |op: Op<'_>| {
         let reply = budget.check_work().map_err(Unread::from).and_then(|()| match op {
             Op::Version(Version { key }) => version_of(key),
+            Op::AskIndex(ask) => {
+                Ok(shard_view_for(ask).map_or(Ok(Reply::Nil), |shard_view| shard_view.answer(ask, budget))?)
+            }
             op => op.read(view, budget),
         });
         match reply {

@@ -76,10 +76,16 @@ impl StateMachine {
             limits: self.limits,
             removed: Default::default(),
             snapshot: None,
+            indexes: Default::default(),
             extras,
             unfinished: None,
             neighbour: None,
         };
+        let former = [(self.indexes.indexers(), whole)];
+        for StateMachine { indexes, table, extras, range, .. } in [&mut *self, &mut child] {
+            extras.catalog.drop_indexes(|db| !range.has_database(db));
+            indexes.renew(table, extras.catalog.indexes(), &former);
+        }
         // Each half keeps what it uses, and gets half of the room. The leaders correct that soon.
         let room = self.limits.max_bytes.saturating_sub(used) / 2;
         for half in [self, &mut child].into_iter().filter(|half| half.limits.max_bytes != 0) {

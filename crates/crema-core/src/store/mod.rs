@@ -18,6 +18,7 @@
 //! `database`, `directory` and `record` are the levels above. `scan`, `walk` and `victims` pass over all records in
 //! small steps. `overlay` keeps the changes of scripts that are not committed yet. `journal` undoes a request.
 //! `reshape` divides and unites tables. `uses` records when keys were used. `compaction` moves records.
+//! `history` shows earlier values to searches.
 
 use crate::collection::{Garbage, Tree};
 use crate::key::KeyRef;
@@ -42,6 +43,7 @@ mod compaction;
 mod database;
 mod directory;
 pub mod eviction;
+pub(crate) mod history;
 mod journal;
 mod overlay;
 mod packed;
@@ -226,6 +228,7 @@ pub struct TableWriter {
     /// While changes may be undone.
     journal: Option<Journal>,
     pub(crate) versions: SlotVersions,
+    pub(crate) histories: history::Histories,
 }
 
 impl TableWriter {
@@ -243,6 +246,7 @@ impl TableWriter {
             garbage: Vec::new(),
             journal: None,
             versions: SlotVersions::new(range),
+            histories: Default::default(),
         }
     }
 
@@ -254,6 +258,7 @@ impl TableWriter {
     /// Shows a key and performs the returned edit, under one lock. Never writes to a slot that is not in this table.
     pub fn edit<'v, R>(&mut self, key: KeyRef<'_>, decide: impl FnOnce(Option<Entry<'_>>) -> (R, Edit<'v>)) -> R {
         self.versions.changed(key.slot);
+        self.histories.before_edit(&self.table, key);
         let (t, parity) = (&*self.table, self.parity);
         let Some((database, slot)) = t.database(key.db).and_then(|d| Some((d, d.slot(key.slot)?))) else {
             debug_assert!(false, "slots are checked before keys are written");
@@ -338,6 +343,7 @@ impl TableWriter {
 
     /// Shows the tree of a key, to lend it or to give it back. Does nothing if a walk still needs the tree as it is.
     fn with_tree(&mut self, key: KeyRef<'_>, change: impl FnOnce(&mut Tree)) {
+        self.histories.before_edit(&self.table, key);
         let Some(slot) = self.table.database(key.db).and_then(|d| d.slot(key.slot)) else { return };
         let hash = self.table.hash(key.db, key.bytes);
         let directory = read(slot);
@@ -361,6 +367,7 @@ impl TableWriter {
         if replaced == 0 {
             return;
         }
+        self.histories.close(goes);
         let databases = std::array::from_fn(|i| {
             let database = t.databases[i].as_ref()?;
             Some(if goes(&(i as u8)) { Arc::new(Database::new(database.range)) } else { database.clone() })

@@ -162,6 +162,8 @@ pub(crate) struct Overlay {
     new_pages: u64,
     /// Only in [`Overlay::for_copies`].
     misses: Option<RefCell<Vec<Name>>>,
+    /// See [`Overlay::edited_since`].
+    edited: Option<Vec<Name>>,
 }
 
 /// A database and a key.
@@ -174,6 +176,7 @@ struct Layer {
     changed: BTreeMap<u64, SmallVec<[Changed; 1]>>,
     /// Whether the keys of the table are deleted.
     flushed: bool,
+    flushes: u32,
     /// With those of the table.
     keys: u64,
     bytes: u64,
@@ -211,7 +214,7 @@ impl Overlay {
             let bytes = base.database(db as u8).map_or(0, |database| database.sizes.bytes.load(Relaxed));
             Layer { keys: base.len(db as u8), bytes, ..Layer::default() }
         });
-        Overlay { base, access, databases, edits: 0, held: 0, new_pages: 0, misses: None }
+        Overlay { base, access, databases, edits: 0, held: 0, new_pages: 0, misses: None, edited: None }
     }
 
     /// An overlay without a table, for keys of any slot. It knows only the keys of [`Overlay::put`].
@@ -276,6 +279,20 @@ impl Overlay {
         self.held
     }
 
+    /// Of this database.
+    pub(crate) fn flushes(&self, db: u8) -> u32 {
+        self.databases[usize::from(db)].flushes
+    }
+
+    /// The changed keys, without so many that earlier calls have returned. A key can come several times.
+    pub(crate) fn edited_since(&mut self, known: usize) -> &[Name] {
+        let all = self.databases.iter().flat_map(|layer| layer.changed.values().flatten());
+        &self
+            .edited
+            .get_or_insert_with(|| all.map(|changed| (changed.record.db(), changed.record.key().to_vec())).collect())
+            [known..]
+    }
+
     pub(crate) fn has_flushed(&self) -> bool {
         self.databases.iter().any(|layer| layer.flushed)
     }
@@ -320,6 +337,7 @@ impl Overlay {
             return;
         }
         let (cursor, new_bytes) = (self.cursor(key), new.as_ref().map_or(0, Record::bytes));
+        self.edited.iter_mut().for_each(|edited| edited.push((key.db, key.bytes.to_vec())));
         self.edits += 1;
         let layer = &mut self.databases[usize::from(key.db)];
         // After its leader has stepped down, the table may change. Then the totals are wrong, but are not used.
@@ -341,7 +359,8 @@ impl Overlay {
     fn flush(&mut self, db: Option<u8>) {
         self.edits += 1;
         for db in db.map_or(0..DATABASES, |db| db..db + 1) {
-            self.databases[usize::from(db)] = Layer { flushed: true, ..Layer::default() };
+            self.databases[usize::from(db)] =
+                Layer { flushed: true, flushes: self.flushes(db) + 1, ..Layer::default() };
         }
     }
 

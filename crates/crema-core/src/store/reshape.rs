@@ -42,6 +42,7 @@ impl TableWriter {
     /// Gives away the slots from `at` on, and abandons the walk.
     pub(crate) fn split_off(&mut self, at: Slot) -> TableWriter {
         self.abandon_walk();
+        self.histories.close(|_| true);
         let [left, right] = self.table.range.split_at(at).map(|range| {
             let table = Table::gather(range, &[self]);
             let walk = self.walk.as_ref().map(|walk| walk.rest_in(&table));
@@ -56,6 +57,8 @@ impl TableWriter {
     pub(crate) fn unite(&mut self, mut right: TableWriter) {
         self.abandon_walk();
         right.abandon_walk();
+        self.histories.close(|_| true);
+        right.histories.close(|_| true);
         let table = Table::gather(SlotRange { end: right.table.range.end, ..self.table.range }, &[self, &right]);
         let is_mixed = self.parity != right.parity || self.walking() || right.walking();
         let walk = is_mixed.then(|| Walk::towards(self.parity, &table));

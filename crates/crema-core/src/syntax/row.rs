@@ -41,9 +41,10 @@ type Text = &'static str;
 
 /// The categories of commands, in the order of Redis.
 #[rustfmt::skip]
-pub const CATEGORIES: [Text; 22] = [
+pub const CATEGORIES: [Text; 23] = [
     "keyspace", "read", "write", "set", "sortedset", "list", "hash", "string", "bitmap", "hyperloglog", "geo", "stream",
     "pubsub", "admin", "fast", "slow", "blocking", "dangerous", "connection", "transaction", "scripting", "json",
+    "search",
 ];
 
 impl<C: Copy> Row<C> {

@@ -55,7 +55,7 @@ impl Tasks {
             #[cfg(target_os = "linux")]
             let _ = rustix::process::nice(NICENESS);
             for (id, runner) in queue {
-                worker::begin(&ledger, matches!(id, TaskId::LongRead(_)));
+                worker::begin(&ledger, matches!(id, TaskId::LongRead(_) | TaskId::Indexing(_)));
                 let reservation = worker::reserve(Cost::of_value(runner.needed_bytes()));
                 // The owner of the task finds no result after a panic.
                 let _ = catch_unwind(AssertUnwindSafe(|| runner.run()));

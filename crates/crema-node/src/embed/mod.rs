@@ -22,6 +22,7 @@ pub(crate) mod operate;
 mod partial_reads;
 pub(crate) mod readable;
 pub(crate) mod scan;
+pub(crate) mod search;
 #[cfg(feature = "sim")]
 pub mod sim;
 #[cfg(feature = "sim")]

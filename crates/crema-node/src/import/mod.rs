@@ -5,6 +5,7 @@ mod blocking;
 pub(crate) mod client;
 pub(crate) mod cluster;
 pub(crate) mod download;
+pub(crate) mod indexes;
 pub(crate) mod input;
 pub(crate) mod keys;
 mod large;

@@ -3,14 +3,15 @@
 //! It only finds the end of each value. The value's bytes are the body of a payload for RESTORE, so `crema-core` has the
 //! only code that understands them. A hash with a template becomes a plain one.
 
+use super::indexes::Index;
 use super::input::{Input, invalid, shown};
 use super::templates::{self, Templates};
 use super::unfit::Unfit;
 use crema_core::limits::{DATABASES, MAX_KEY_BYTES};
 use crema_core::operation::collections::templates::{PACKED_NAMES, SINGLE_NAMES, count_names, id_in_values};
 use crema_core::operation::rdb::file::{
-    AUXILIARY, END, EXPIRY_MS, Flavour, REMOVED_USER_FIELD, SCRIPT_FIELD, SELECT, SETTING_FIELD, TOKEN_FIELD,
-    USER_FIELD,
+    AUXILIARY, END, EXPIRY_MS, Flavour, INDEX_FIELD, REMOVED_USER_FIELD, SCRIPT_FIELD, SELECT, SETTING_FIELD,
+    TOKEN_FIELD, USER_FIELD,
 };
 use crema_core::operation::rdb::types::*;
 use crema_core::operation::rdb::{put_length, take_string};
@@ -69,6 +70,8 @@ pub(crate) enum Record {
     Script(Vec<u8>),
     /// The highest fencing token in a backup of Crema.
     Token(u64),
+    /// An index in such a backup.
+    Index(Index),
     /// The name and the rules of a user in such a backup.
     User(Vec<u8>),
     /// The name of a user that its cluster had removed.
@@ -203,6 +206,7 @@ impl<'a, R: BufRead> Reader<'a, R> {
                     let (name, value) = (self.text()?, self.text()?);
                     match &name[..] {
                         SCRIPT_FIELD => return Ok(Some(Record::Script(value))),
+                        INDEX_FIELD => return Index::of_field(&value).map(|index| Some(Record::Index(index))),
                         TOKEN_FIELD => {
                             // It follows the keys of a backup, whose names Crema has derived itself.
                             self.has_derived_names = false;

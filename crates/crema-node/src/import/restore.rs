@@ -64,6 +64,7 @@ impl Restore<'_> {
                 }
                 Record::Library(source) => libraries::load(&mut for_code, &source, true),
                 Record::Script(source) => for_code.call(0, &[b"SCRIPT", b"LOAD", &source], |_| Ok(())),
+                Record::Index(index) => index.create(&mut for_code, true).map(drop),
                 Record::Token(token) => for_code.raise_token(token),
                 Record::Key(_) | Record::Unfit(..) | Record::OfModule(_) => Ok(()),
                 Record::User(_) | Record::RemovedUser(_) | Record::Setting(_) => Ok(()),

@@ -18,6 +18,8 @@ pub(crate) enum Unfit {
     Newer(String),
     /// A payload of RESTORE with this type.
     Type(u8),
+    /// Why FT.CREATE refuses it.
+    Index(String),
     LongName,
     /// A key or command of more than so many bytes.
     Larger(usize),
@@ -28,7 +30,7 @@ impl Unfit {
     /// Whether later commands still give the right result without it.
     pub(crate) fn leaves_no_gap(&self) -> bool {
         match self {
-            Unfit::Module(_) | Unfit::Array | Unfit::Database => true,
+            Unfit::Module(_) | Unfit::Index(_) | Unfit::Array | Unfit::Database => true,
             // By convention, the commands of modules have a dot.
             Unfit::Command(name) => name.contains('.') && !name.starts_with("\"JSON."),
             Unfit::Newer(_) | Unfit::Type(_) | Unfit::LongName | Unfit::Larger(_) | Unfit::Damaged => false,
@@ -40,6 +42,7 @@ impl fmt::Display for Unfit {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Unfit::Module(name) => write!(f, "keys of the module {name}"),
+            Unfit::Index(why) => write!(f, "an index. {why}"),
             Unfit::Array => write!(f, "arrays"),
             Unfit::Database => write!(f, "databases above {}", DATABASES - 1),
             Unfit::Command(name) => write!(f, "the command {name}"),

@@ -157,6 +157,7 @@ impl Commands {
             Parsed::Each(ops) => self.combine(command, &ops, out),
             Parsed::Everywhere(op) => self.combine(command, &[op], out),
             Parsed::Search(search) => format::reply(out, proto, &self.search(*search)?, Format::Plain, row.name),
+            Parsed::Index(call) => format::reply(out, proto, &self.write_set.call_index(call), Format::Plain, row.name),
             Parsed::ForNode => self.without_keys(command, out)?,
         }
         Ok(())

@@ -2,8 +2,7 @@
 //! Any other unknown name is an error: a misspelled `-flushall` would forbid nothing.
 
 /// Of arrays and modules.
-pub(super) const EMPTY_CATEGORIES: [&str; 8] =
-    ["array", "bloom", "cms", "cuckoo", "search", "tdigest", "timeseries", "topk"];
+pub(super) const EMPTY_CATEGORIES: [&str; 7] = ["array", "bloom", "cms", "cuckoo", "tdigest", "timeseries", "topk"];
 
 const ABSENT: &str = "\
     arcount ardel ardelrange arget argetrange argrep arinfo arinsert arlastitems arlen armget armset arnext arop \

@@ -180,6 +180,13 @@ impl Selector {
         self.keys.iter().map(|(_, pattern)| &**pattern)
     }
 
+    /// The patterns of the keys whose indexes it may use with this command.
+    pub(super) fn index_patterns(&self, row: &Row) -> impl Iterator<Item = &[u8]> {
+        let needed = if row.has(WRITE) { READ | MODIFY } else { READ };
+        let has_command = self.has_command(row);
+        self.keys.iter().filter(move |(mode, _)| has_command && mode & needed == needed).map(|(_, pattern)| &**pattern)
+    }
+
     /// A subscription by pattern needs exactly that pattern.
     pub(super) fn has_channel(&self, kind: Kind, name: &[u8]) -> bool {
         let fits = |pattern: &[u8]| if kind == Kind::Pattern { pattern == name } else { glob_match(pattern, name) };
@@ -226,6 +233,10 @@ impl Selector {
     /// Scripts are not among these commands: each of their calls is checked.
     fn check_undeclared_keys(&self, command: &Command<'_>) -> Result<(), Denial<'static>> {
         let Command { row, args, .. } = *command;
+        // The shards compare the prefixes of an index with the patterns.
+        if row.group == "search" {
+            return Ok(());
+        }
         if row.has(WRITE) && row.flags & (WHOLE_DATABASE | ALL_DATABASES) != 0 && !self.has_all_keys(MODIFY) {
             return Err(Denial::Key(0, b"*"));
         }

@@ -2,6 +2,7 @@
 
 use super::rights::{Denial, SYNTAX, Selector, has_blank};
 use bytes::Bytes;
+use crema_core::command::List;
 use crema_core::command::{Command, Kind, Parsed, Refused, Row};
 use crema_core::glob::glob_match;
 use std::fmt;
@@ -38,6 +39,8 @@ pub(crate) struct User {
     selectors: Vec<Selector>,
     /// See [`User::for_scripts`].
     for_scripts: Bytes,
+    /// For each command about indexes: the patterns of the keys that it may use, as a [`List::Bytes`].
+    index_patterns: Vec<(&'static str, Vec<u8>)>,
 }
 
 impl fmt::Debug for User {
@@ -88,7 +91,16 @@ impl User {
 
     fn empty(name: Bytes) -> User {
         let (passwords, selectors, for_scripts) = (Vec::new(), vec![Selector::default()], name.clone());
-        User { name, is_on: false, any_password: false, passwords, skips_sanitizing: false, selectors, for_scripts }
+        User {
+            name,
+            is_on: false,
+            any_password: false,
+            passwords,
+            skips_sanitizing: false,
+            selectors,
+            for_scripts,
+            index_patterns: Vec::new(),
+        }
     }
 
     /// The user `default` of a node without an ACL file. It needs one of the passwords, if there are any.
@@ -136,6 +148,11 @@ impl User {
             let applied = if bytes > 2 * MAX_RULES_BYTES { Err(TOO_LARGE) } else { self.apply(&rule, is_stored) };
             applied.map_err(|why| RuleError::Rule(shown(&rule), why))?;
         }
+        let patterns = |row: &Row| {
+            let all = self.selectors.iter().flat_map(|selector| selector.index_patterns(row));
+            (row.name, all.flat_map(|glob| [&(glob.len() as u32).to_le_bytes(), glob].concat()).collect())
+        };
+        self.index_patterns = super::rights::rows_of(b"search").map(patterns).collect();
         let is_free = self.selectors.iter().any(Selector::allows_everything);
         self.for_scripts = if is_free { Bytes::new() } else { [&self.name[..], &self.rights()].join(&b' ').into() };
         if is_stored || self.describe().len() <= MAX_RULES_BYTES { Ok(self) } else { Err(RuleError::Name(TOO_LARGE)) }
@@ -250,6 +267,10 @@ impl User {
             return command.parse();
         }
         let mut parsed = command.of_user(&self.for_scripts).parse()?;
+        if let Parsed::Index(call) = &mut parsed {
+            let own = self.index_patterns.iter().find(|(name, _)| *name == command.row.name);
+            call.allowed = List::Bytes(own.map_or(&[], |(_, patterns)| patterns));
+        }
         if let Parsed::Search(search) = &mut parsed {
             search.visible = self.visible_keys();
             // The keys of a user can be rare.

@@ -76,7 +76,7 @@ pub(crate) struct Clients {
 impl Clients {
     pub(crate) fn new(cx: &Context) -> Clients {
         Clients {
-            dispatcher: Dispatcher::default(),
+            dispatcher: Dispatcher::new(cx.config.process().tracker()),
             gateway: Gateway::default(),
             kept_replies: KeptReplies::default(),
             waits: Waits::new(cx.config.process().tracker()),

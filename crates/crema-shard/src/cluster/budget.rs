@@ -161,7 +161,7 @@ fn take(shares: &mut [u64], over: &mut u64, can_give: Vec<u64>) {
 }
 
 /// `numerator` of `denominator` parts, rounded down.
-fn part(bytes: u64, numerator: u64, denominator: u64) -> u64 {
+pub(crate) fn part(bytes: u64, numerator: u64, denominator: u64) -> u64 {
     (u128::from(bytes) * u128::from(numerator) / u128::from(denominator.max(1))) as u64
 }
 

@@ -229,6 +229,13 @@ impl Group {
                 self.published()
                     .inspect(|published| published.count_cost(if applied.is_decision { 1 } else { writes }));
                 self.source.take_cuts(&mut self.state, &applied.cuts);
+                if !applied.pins.is_empty()
+                    && self.leads()
+                    && let Some(machine) = self.data_mut()
+                {
+                    let table = machine.table().clone();
+                    machine.indexes.pin(&applied.pins, &table);
+                }
                 self.undelivered.note(self.applied(), &applied.messages, applied.last_message);
                 let (child, is_merge) =
                     (self.data_mut().and_then(StateMachine::take_child), std::mem::take(&mut self.is_merging));

@@ -38,6 +38,8 @@ struct Open {
     room: usize,
     most: usize,
     asked: MonoTime,
+    /// Searches have workers of their own, because they can take much longer than their replies suggest.
+    is_search: bool,
     stage: Stage,
 }
 
@@ -95,7 +97,15 @@ impl LongReads {
             None if is_full => Answer::Busy,
             None => {
                 let (asked, stage) = (now.mono, Stage::Confirming);
-                self.open.push(Open { shard, ticket, room: room as usize, most: most_bytes as usize, asked, stage });
+                self.open.push(Open {
+                    shard,
+                    ticket,
+                    room: room as usize,
+                    most: most_bytes as usize,
+                    asked,
+                    stage,
+                    is_search: false,
+                });
                 return cx.replicas.request(shard, ticket, cx.out, |replica, out| replica.read(read, out));
             }
         };
@@ -106,7 +116,7 @@ impl LongReads {
     pub(super) fn take_confirmed(&mut self, cx: &mut DataContext<'_>, answers: &[(ShardId, Ticket, Answer)]) {
         for (ticket, read) in cx.out.host.long_reads.drain(..) {
             if let Some(open) = self.find(ticket).filter(|open| matches!(open.stage, Stage::Confirming)) {
-                open.stage = Stage::Copied(read);
+                (open.is_search, open.stage) = (read.is_search(), Stage::Copied(read));
             }
         }
         if self.open.is_empty() {
@@ -130,9 +140,10 @@ impl LongReads {
         for position in 0..self.open.len() {
             let next = &self.open[position];
             let running = || self.open.iter().filter(|open| open.is_running());
-            if !matches!(next.stage, Stage::Ready(_))
-                || running().count() >= most_running
-                || running().filter(|open| open.shard == next.shard).count() >= RUNNING_IN_SHARD
+            let rivals = || running().filter(|open| open.is_search == next.is_search);
+            if !matches!(&next.stage, Stage::Ready(read) if !read.awaits_build())
+                || rivals().count() >= most_running
+                || rivals().filter(|open| open.shard == next.shard).count() >= RUNNING_IN_SHARD
             {
                 continue;
             }

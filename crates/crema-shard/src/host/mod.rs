@@ -9,6 +9,7 @@
 
 mod age_order;
 mod disk_space;
+mod indexing;
 mod load;
 mod long_reads;
 mod observing;
@@ -61,6 +62,7 @@ pub struct Host {
     backups: Backups,
     age_order: age_order::AgeOrder,
     long_reads: long_reads::LongReads,
+    indexing: indexing::Indexing,
     space: disk_space::SpaceWatch,
     load: load::LoadReporter,
     observing: observing::Observing,
@@ -91,6 +93,7 @@ impl Host {
             backups: Backups::default(),
             age_order: Default::default(),
             long_reads: Default::default(),
+            indexing: Default::default(),
             space: Default::default(),
             load: Default::default(),
             observing: Default::default(),
@@ -180,6 +183,9 @@ impl Host {
                 self.transactions.take_question(cx, self.clients.slots(), now, id, question)
             }
             Input::TaskDone(TaskId::LongRead(number)) => self.long_reads.task_done(&mut cx.for_data(), number),
+            Input::TaskDone(TaskId::Indexing(worker)) => {
+                self.indexing.task_done(worker.into(), &cx.replicas, &mut cx.out)
+            }
             Input::TaskDone(TaskId::OfReplica(id)) => {
                 cx.replicas.input(id.shard, &mut cx.out, |replica, out| replica.task_done(id, out))
             }
@@ -318,6 +324,7 @@ impl Host {
             self.divide_memory(now);
         }
         let cx = &mut self.cx;
+        self.indexing.tick(&mut cx.replicas, &mut cx.out);
         cx.replicas.tick(now, &mut cx.out);
         self.long_reads.tick(now.mono);
         // Before the deadlines are checked.

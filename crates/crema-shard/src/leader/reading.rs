@@ -227,11 +227,14 @@ impl Reading {
         let result = match read.is_long.then(|| machine.long_read(&read.ops, at)) {
             None => machine.read_within(&read.ops, at, most, &mut self.work),
             Some(Err(result)) => result,
-            // Its answer could not wait for the messages.
-            Some(Ok(_)) if with.publishing.hides_writes() => ReadResult::NeedsLog,
+            // The log keeps its answer behind the messages. But it cannot search.
+            Some(Ok(read)) if with.publishing.hides_writes() && !read.is_search() => ReadResult::NeedsLog,
             Some(Ok(copies)) => {
                 out.host.long_reads.push((read.ticket, copies));
-                return with.tracking.answer(group, read.ticket, Answer::Working, now, out);
+                return match with.publishing.hides_writes() {
+                    true => with.publishing.hold_read(read.ticket, Answer::Working),
+                    false => with.tracking.answer(group, read.ticket, Answer::Working, now, out),
+                };
             }
         };
         // Its request tells how far it is, so it must not wait for itself.

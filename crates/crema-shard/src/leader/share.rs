@@ -1,6 +1,6 @@
 //! The part of a node's memory that one shard may use.
 
-use crate::cluster::budget::Budget;
+use crate::cluster::budget::{Budget, part};
 use crate::group::Group;
 use crate::message::Usage;
 use crate::message::shared::{Setting, Shared};
@@ -42,15 +42,25 @@ pub(crate) struct MemoryShare {
 
 impl MemoryShare {
     pub(crate) fn set_budget(&mut self, group: &Group, budget: Budget) {
-        self.budget = Some(budget);
-        self.used_then = self.size(group).map_or(0, |size| size.fixed + size.evictable);
+        let all = self.size(group).map_or(0, |size| size.fixed + size.evictable);
+        let indexes = group.data().map_or(0, |machine| machine.indexes.bytes()).min(all);
+        self.used_then = all - indexes;
+        // The limit in the log is for the keys alone. If keys must go, their part of the indexes goes with them.
+        let bytes = match budget.bytes {
+            0 => 0,
+            bytes if bytes >= all => (bytes - indexes).max(1),
+            bytes => part(bytes, self.used_then, all).max(1),
+        };
+        self.budget = Some(Budget { bytes, ..budget });
     }
 
     /// The part of its usage that each replica knows, if it has a state.
     pub(crate) fn size(&self, group: &Group) -> Option<Usage> {
         let machine = group.data().filter(|_| !group.state().is_blank() && !group.raft().has_failed())?;
         let fixed = machine.fixed(self.eviction);
-        Some(Usage { fixed, evictable: machine.used() - fixed, ..Usage::default() })
+        let all = machine.used() + machine.indexes.bytes();
+        let fixed = part(all, fixed, machine.used());
+        Some(Usage { fixed, evictable: all - fixed, ..Usage::default() })
     }
 
     pub(crate) fn may_evict_soon(&self) -> bool {
@@ -60,6 +70,10 @@ impl MemoryShare {
     /// Whether the keys that cannot be evicted have nearly reached the budget.
     pub(crate) fn is_full(&self, group: &Group) -> bool {
         let budget = self.budget.unwrap_or_default().bytes;
-        budget > 0 && self.size(group).is_some_and(|size| size.fixed > budget - budget / NEAR_PARTS)
+        budget > 0
+            && self
+                .size(group)
+                .and(group.data())
+                .is_some_and(|machine| machine.fixed(self.eviction) > budget - budget / NEAR_PARTS)
     }
 }

@@ -6,6 +6,7 @@ use crate::glob::MAX_PATTERN_BYTES;
 use crate::ids::{Epoch, Seq, SessionId};
 use crate::key::KeyRef;
 use crate::limits::*;
+use crate::operation::index::{AskIndex, IndexCall, PinIndex};
 use crate::operation::{
     bits::*, change_feed::*, compare::*, dump::*, expiry::*, hyperloglog::*, inspect::*, keys::*, keyspace::*, lock::*,
     number::*, rename::*, script, string::*, watch,
@@ -59,6 +60,11 @@ fn all_ops() -> Vec<Op<'static>> {
         Op::Touch(crate::operation::inspect::Touch { key }),
         Op::KeyLocks(crate::operation::key_locks::KeyLocks { slot: key.slot, growth: 300, read: &[7; 16] }),
         Op::DbSize(DbSize { db: 3 }),
+        Op::PinIndex(PinIndex { db: 3, name: b"i", id: u128::MAX }),
+        Op::AskIndex(AskIndex {
+            call: IndexCall { db: 3, resp3: true, command: IndexCall::ALL_KEYS, allowed: IndexCall::ALL_KEYS },
+            round: &[0, 0],
+        }),
         Op::AllKeys(crate::operation::keyspace::AllKeys {
             db: 3,
             pattern: b"k*",

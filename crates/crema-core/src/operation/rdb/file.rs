@@ -19,6 +19,8 @@ pub const END: u8 = 255;
 
 /// The auxiliary field with the source of a loaded script.
 pub const SCRIPT_FIELD: &[u8] = b"lua";
+/// An array in RESP: the database of an index, and the arguments of its FT.CREATE.
+pub const INDEX_FIELD: &[u8] = b"crema-index";
 /// The one with the highest fencing token, in decimal.
 pub const TOKEN_FIELD: &[u8] = b"crema-token";
 /// The one with the name of a user and its rules, as in ACL LIST.

@@ -7,6 +7,7 @@ use crate::cli::ask::fetch;
 use crate::http::bodies::{ShardBody, StatusBody, UpgradeBody, VoterBody};
 use crate::http::client::AdminEndpoint;
 use crate::import::cluster::Cluster;
+use crate::import::indexes::Index;
 use crate::import::input::shown;
 use crate::import::keys::memory_of;
 use crate::import::libraries::{self, Libraries};
@@ -14,6 +15,7 @@ use crate::import::memory::{self, Memory};
 use crate::import::rdb::Record;
 use crate::import::unfit::Unfit;
 use crate::units;
+use crema_core::command::OwnedArgs;
 use crema_core::limits::DATABASES;
 use crema_core::version::{CLUSTER_VERSION, LARGE_VERSION};
 use serde::de::DeserializeOwned;
@@ -21,6 +23,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The report names so many reasons and modules. A damaged file could have any number.
 const MAX_REASONS: usize = 32;
+/// Under these names, Redis and Valkey store the definitions of indexes.
+const SEARCH_MODULES: [&str; 2] = ["ft_index0", "Vk-Search"];
 const HAS_NO_CHECKSUM: &str = "has no checksum, so the import cannot find all damage. That is normal with \
     `rdbchecksum no`, and before Redis 2.6. Otherwise zeros have overwritten its end: copy it again.";
 
@@ -101,6 +105,8 @@ pub(super) struct Survey {
     expired: u64,
     pub(super) libraries: Libraries,
     users: u64,
+    pub(super) indexes: u64,
+
     settings: Vec<String>,
     pub(super) commands: u64,
     /// The memory of one replica, by database.
@@ -146,6 +152,7 @@ impl Survey {
             Item::Record(Record::Unfit(why, name)) => self.add_unfit(why, name),
             Item::Record(Record::Library(source)) => self.libraries.add(&source),
             Item::Record(Record::OfModule(name)) if self.modules.len() < MAX_REASONS => _ = self.modules.insert(name),
+            Item::Record(Record::Index(_)) => self.indexes += 1,
             Item::Record(Record::User(_)) => self.users += 1,
             Item::Record(Record::Setting(setting)) => {
                 self.settings.extend((self.settings.len() < MAX_REASONS).then(|| shown(&setting)));
@@ -166,6 +173,19 @@ impl Survey {
                 }
             }
         }
+    }
+
+    /// Those of a server. Returns the ones that fit.
+    pub(super) fn take_indexes(&mut self, mut indexes: Vec<Index>) -> Vec<Index> {
+        indexes.retain(|index| {
+            let objection = crema_core::search::objection(OwnedArgs::new(index.definition.iter().map(Vec::as_slice)));
+            objection
+                .map(|why| self.add_unfit(Unfit::Index(crate::net::text_file::plain(&why)), index.name.clone()))
+                .is_none()
+        });
+        self.indexes = indexes.len() as u64;
+        self.modules.retain(|name| !SEARCH_MODULES.contains(&name.as_str()));
+        indexes
     }
 
     fn add_unfit(&mut self, why: Unfit, key: Vec<u8>) {
@@ -203,6 +223,7 @@ impl Survey {
         found.extend((self.expired > 0).then(|| counted(self.expired, "expired key", "expired keys")));
         let libraries = self.libraries.len() as u64;
         found.extend((libraries > 0).then(|| counted(libraries, "library", "libraries")));
+        found.extend((self.indexes > 0).then(|| counted(self.indexes, "index", "indexes")));
         found.extend((self.commands > 0).then(|| counted(self.commands, "command", "commands")));
         let [needed_text, most, used] = [needed, capacity.most_bytes, capacity.used_bytes].map(units::bytes);
         let mut lines = vec![
@@ -226,6 +247,9 @@ impl Survey {
         if !self.modules.is_empty() {
             let names = Vec::from_iter(self.modules.iter().map(String::as_str)).join(", ");
             lines.push(format!("Modules have stored data beside the keys, such as indexes. It is left out: {names}."));
+        }
+        if SEARCH_MODULES.iter().any(|name| self.modules.contains(*name)) {
+            lines.push("Create its indexes again with FT.CREATE, or import from the running server.".to_owned());
         }
         lines.extend(self.without_checksum.iter().map(|name| format!("warning: {name} {HAS_NO_CHECKSUM}")));
         if self.has_json_commands {

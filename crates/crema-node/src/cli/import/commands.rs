@@ -104,6 +104,16 @@ impl Command {
         self
     }
 
+    /// The module of Redis replicates its commands under other names, and the deletions of `DD` one by one.
+    fn rename_for_index(&mut self) {
+        if self.is(&["ft._createifnx", "_ft._createifnx", "_ft.create"]) {
+            self.words[0] = b"FT.CREATE".into();
+        } else if self.is(&["ft._dropindexifx", "_ft._dropindexifx", "_ft.dropindex"]) {
+            self.words[0] = b"FT.DROPINDEX".into();
+            self.words.pop_if(|last| last.eq_ignore_ascii_case(b"_FORCEKEEPDOCS"));
+        }
+    }
+
     /// Adds itself without the options that Redis accepts only from its primary:
     /// - It adds the ID that it has chosen to `XADD … IDMP`, so XIDMPRECORD must store the name. A duplicate has added
     ///   nothing, but comes, too, with `*`.
@@ -111,6 +121,7 @@ impl Command {
     ///
     /// Returns whether it has added an entry without its `IDMPAUTO`.
     fn add_for_client(mut self, commands: &mut Vec<Command>) -> bool {
+        self.rename_for_index();
         let (mut position, mut origin) = (2, Words::new());
         let (mut is_approximate, mut limits) = (false, Vec::new());
         while let Some(word) = self.words.get(position).filter(|_| self.is(&["xadd", "xtrim"])) {

@@ -163,5 +163,8 @@ fn into_file(
         _ => server.failure(error),
     })?;
     let mut file = to.into_inner().map_err(|error| cannot_buffer(error.into_error()))?;
-    file.rewind().and_then(|()| Part::new(format!("the data of {}", server.addr), file)).map_err(cannot_buffer)
+    let mut part =
+        file.rewind().and_then(|()| Part::new(format!("the data of {}", server.addr), file)).map_err(cannot_buffer)?;
+    part.server = Some(server.clone());
+    Ok(part)
 }

@@ -28,6 +28,8 @@ pub(super) struct Part {
     pub(super) len: u64,
     /// The import has written it itself, without a checksum.
     pub(super) is_scan: bool,
+    /// Where it was fetched.
+    pub(super) server: Option<super::server::Server>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -71,7 +73,7 @@ pub(super) fn open(path: &Path) -> Done<Vec<Part>> {
             bucket.read(object).and_then(|from| io::copy(&mut bar("fetching", None).wrap_read(from), &mut file));
         return match copied {
             Ok(0) => Err(failed(format!("{name} is empty"))),
-            Ok(len) => Ok(vec![Part { name, file, len, is_scan: false }]),
+            Ok(len) => Ok(vec![Part { name, file, len, is_scan: false, server: None }]),
             Err(error) if error.raw_os_error().is_some() => Err(cannot_buffer(error)),
             Err(error) => Err(failed(unreadable(error))),
         };
@@ -154,7 +156,7 @@ fn of_manifest(path: &Path) -> Done<Vec<PathBuf>> {
 
 impl Part {
     pub(super) fn new(name: String, file: File) -> io::Result<Part> {
-        Ok(Part { name, len: file.metadata()?.len(), file, is_scan: false })
+        Ok(Part { name, len: file.metadata()?.len(), file, is_scan: false, server: None })
     }
 
     /// Shows its items in order. `bar` counts the bytes of the file. Keys of more than `key_bytes` do not fit.

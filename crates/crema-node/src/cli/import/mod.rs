@@ -16,6 +16,7 @@ mod files;
 mod follow;
 mod format_2;
 mod gzip;
+mod indexes;
 mod link;
 mod pause;
 mod payloads;
@@ -33,6 +34,7 @@ use crate::cli::text::say;
 use crate::cli::{CliError, HttpArgs, config};
 use crate::import::client::Value;
 use crate::import::cluster::Cluster;
+use crate::import::indexes::Index;
 use crate::import::keys::{self, Action, Rules, Tally, memory_of};
 use crate::import::rdb::{Key, Record};
 use crate::import::{Done, failed, input, libraries, marker, now_ms};
@@ -124,6 +126,8 @@ struct Import<'a> {
     is_loading: bool,
     /// Those that it has found so far.
     users: Vec<Vec<u8>>,
+    /// Those of a server that fit.
+    indexes: Vec<Index>,
 }
 
 pub(super) fn import(args: &ImportArgs) -> Done {
@@ -152,7 +156,8 @@ pub(super) fn import(args: &ImportArgs) -> Done {
     }
     let primaries = server.map(|server| Primaries::find(&server, args)).transpose()?;
     let users = primaries.as_ref().map_or(Ok(Vec::new()), |found| users::of_server(&found.servers[0], args.users))?;
-    let mut import = Import { args, cluster, capacity, is_replaying: false, is_loading: false, users };
+    let mut import =
+        Import { args, cluster, capacity, is_replaying: false, is_loading: false, users, indexes: Vec::new() };
     let result = match primaries {
         None if is_format_2 => format_2::convert(&args.sources, args.partial).and_then(|part| import.run(&[part])),
         None => import.run(&parts),
@@ -234,9 +239,22 @@ impl Import<'_> {
     }
 
     /// Prints what the source has. Fails if it must not be imported.
-    fn check(&self, parts: &[Part]) -> Done<Survey> {
+    fn check(&mut self, parts: &[Part]) -> Done<Survey> {
         let mut survey = Survey::of(parts, &self.capacity)?;
         survey.is_of_valkey |= self.args.valkey;
+        // After the data, so that the commands of `--follow` bring each later change.
+        if let Some(server) = parts.iter().find_map(|part| part.server.as_ref()) {
+            match indexes::of_server(server) {
+                Ok(indexes) => self.indexes = survey.take_indexes(indexes),
+                Err(why) => say(format!(
+                    "warning: the indexes of {} are left out, if it has any ({why}). Create them with FT.CREATE.",
+                    server.addr
+                )),
+            }
+        }
+        if survey.indexes > 0 {
+            self.capacity.needs_version(crema_core::version::SEARCH_VERSION)?;
+        }
         if survey.has_documents {
             self.capacity.needs_version(crema_core::version::JSON_VERSION)?;
         }
@@ -302,7 +320,7 @@ impl Import<'_> {
     /// Everything except commands.
     fn load(&mut self, parts: &[Part], action: Action) -> Done {
         let (mut for_code, replaces) = (self.cluster.further(0), action == Action::Replace);
-        let (mut users, mut is_partial) = (Vec::new(), false);
+        let (mut users, mut indexes, mut is_partial) = (Vec::new(), std::mem::take(&mut self.indexes), false);
         self.is_loading = !self.is_replaying && marker::begin_loading(&mut self.cluster)?;
         if !self.is_replaying && !self.is_loading {
             say("The cluster refuses the key crema:import. A backup during this import will lack keys.");
@@ -325,12 +343,21 @@ impl Import<'_> {
                 }
                 for_code.raise_token(token)
             }
+            Record::Index(index) => {
+                indexes.push(index);
+                Ok(())
+            }
             Record::User(user) => {
                 users.push(user);
                 Ok(())
             }
             Record::Unfit(..) | Record::OfModule(_) | Record::RemovedUser(_) | Record::Setting(_) => Ok(()),
         })?;
+        for index in indexes {
+            if !index.create(&mut self.cluster, replaces)? {
+                say(format!("The cluster keeps its own index {}: --replace overwrites it.", input::shown(&index.name)));
+            }
+        }
         if is_partial {
             say(
                 "The source was saved during an import, so it may lack keys. Backups fail until `crema import --finish`.",

@@ -22,7 +22,9 @@ const PREFIX: &str = "paused ";
 const BATCH_BYTES: usize = 256 * 1024;
 /// Errors of XIDMPRECORD that leave the entries right. The XADD before it has trimmed its own entry, or Redis has
 /// forgotten an earlier use of the name sooner than the cluster.
-const HARMLESS: [&str; 2] = ["ERR No such message in stream", "ERR IID already exists"];
+/// And the import has read the indexes later than the keys.
+const HARMLESS: [&str; 4] =
+    ["Index already exists", "Unknown index name", "ERR No such message in stream", "ERR IID already exists"];
 
 /// Commands that take effect together.
 #[derive(Debug, Default)]

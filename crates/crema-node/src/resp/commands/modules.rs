@@ -2,16 +2,20 @@
 
 use bytes::BytesMut;
 use crema_core::resp::encode::{self, Proto};
-use crema_core::version::JSON_VERSION;
+use crema_core::version::{JSON_VERSION, SEARCH_VERSION};
 
 /// That of Redis 8.8.0.
 pub(super) const VERSION: i64 = 80800;
 /// Each with its group, and its first cluster version.
-const MODULES: [(&str, &str, u32); 1] = [("ReJSON", "json", JSON_VERSION)];
+const MODULES: [(&str, &str, u32); 2] = [("search", "search", SEARCH_VERSION), ("ReJSON", "json", JSON_VERSION)];
 
 /// Until a node has joined, it has version 0, and expects the newest.
 pub(super) fn names(cluster_version: u32) -> impl Iterator<Item = &'static str> {
-    MODULES.into_iter().filter(move |(.., first)| !(1..*first).contains(&cluster_version)).map(|(name, ..)| name)
+    MODULES
+        .into_iter()
+        .filter(move |(.., first)| !(1..*first).contains(&cluster_version))
+        .map(|(name, ..)| name)
+        .filter(|name| *name != "search" || cfg!(feature = "search"))
 }
 
 pub(super) fn has_group(name: &[u8], group: &str) -> bool {

@@ -189,7 +189,7 @@ impl Connection {
 
     /// Whether [`Connection::fill_output`] needs a blocking thread.
     pub(super) fn has_heavy_reply(&self) -> bool {
-        !self.may_block && !self.output_is_full() && self.queue.first().is_some_and(|command| command.reply.is_packed())
+        !self.may_block && !self.output_is_full() && self.queue.first().is_some_and(|command| command.reply.is_heavy())
     }
 
     /// Moves the replies of the finished commands at the front of the queue to the output.

@@ -28,6 +28,7 @@ use crema_core::mutant::{Mutant, planted};
 use crema_core::operation::blocking::Block;
 use crema_core::operation::cross_shard::CrossShard;
 use crema_core::{Epoch, IdMap, MonoTime, Op, OpsRef, Reply, Run, ShardId, Slot, SlotRange, encode_ops};
+use crema_core::{search::Rounds, slots_of};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::num::NonZeroU64;
 use std::sync::Arc;
@@ -45,6 +46,8 @@ pub struct Dispatcher {
     unsent: VecDeque<Routed>,
     done: Vec<Completion>,
     last_number: u64,
+    /// Distinguishes its searches from those of other processes.
+    process: u64,
     cluster_version: u32,
     chains: Chains,
     /// See [`Dispatcher::take_unknown`].
@@ -103,6 +106,11 @@ impl Held {
 }
 
 impl Dispatcher {
+    /// For the process with this number.
+    pub fn new(process: u64) -> Dispatcher {
+        Dispatcher { process, ..Dispatcher::default() }
+    }
+
     /// Sets the owners of the slots.
     pub fn set_map(&mut self, map: SlotMap, epoch: Epoch) {
         if map != self.map {
@@ -430,6 +438,13 @@ impl Dispatcher {
                 self.begin(&part, Whole::new(Kind::ValidatedRead(Box::new(validated_read)), 0));
                 self.close(&part);
             }
+            Target::Index => {
+                let has_one_shard =
+                    Rounds::call(&part.request.ops).is_some_and(|call| self.map.within(slots_of(call.db)).len() == 1);
+                let rounds = Rounds::new(part.request.ops.clone(), (self.process, part.number), has_one_shard);
+                self.begin(&part, Whole::new(Kind::Index(Box::new(rounds)), 0));
+                self.close(&part);
+            }
             Target::Nodes => {
                 part.request.target = Target::Nodes;
                 self.send_to_nodes(part);
@@ -631,7 +646,10 @@ impl Dispatcher {
                 run.request.write = true;
                 return self.route(run);
             }
-            _ => None,
+            _ => whole.next_round().map(|(target, ops)| {
+                let role = if let Target::Slot(_) = target { Role::Atomic } else { Role::Share(vec![0]) };
+                part.next(target, ops, role)
+            }),
         };
         if let Some(mut next) = next {
             (whole.open, next.request.write) = (1, matches!(next.role, Role::Atomic));

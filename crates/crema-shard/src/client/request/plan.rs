@@ -18,10 +18,12 @@ use crema_core::extras::script_catalog::Sha;
 use crema_core::limits::{PLAIN_OPS, PLAIN_REQUEST_BYTES};
 use crema_core::log::large::is_plain;
 use crema_core::operation::cross_shard::{CrossShard, Link};
+use crema_core::operation::index::IndexCall;
 use crema_core::operation::keyspace::AllKeys;
 use crema_core::operation::message::Message;
 use crema_core::operation::script::{CountFunctions, HasScript};
 use crema_core::resp::encode::Proto;
+use crema_core::search::Rounds;
 use crema_core::syntax::{self, OwnedArgs};
 use crema_core::version::{
     ATOMIC_COUNT_VERSION, CROSS_SHARD_VERSION, FULL_REPLY_VERSION, LARGE_VERSION, RUN_VERSION, SPANNING_RUN_VERSION,
@@ -305,9 +307,22 @@ impl<'v> Routing<'v> {
                 // Also in one shard, a later request could come between two of its steps.
                 (Request { target, ops: Bytes::new(), load: Load { to: None, ..load } }, Shape::Each(Format::Plain))
             }
+            Parsed::Index(call) => self.about_index(call, row.may_write())?,
             Parsed::ForNode => return Err(format!("ERR '{}' is not for shards", row.name)),
         };
         Ok(request.replying(row.name, command.caller.proto, shape))
+    }
+
+    /// Cluster clients send such a command to one node, so it always concerns all shards.
+    fn about_index(&self, call: IndexCall<'_>, is_write: bool) -> Result<(Request, Shape), String> {
+        let (routing, slots) = (Routing { is_cluster_client: false, ..*self }, slots_of(call.db));
+        if let Some(place) = routing.place([slots].into_iter()).filter(|_| is_write) {
+            return Ok((routing.one(call.in_job().into(), place, Class::WholeDatabase)?, Shape::One(Format::Plain)));
+        }
+        // As for a validated read, no lane keeps its rounds together.
+        let (ops, width) = (Rounds::request(call), self.view.slots.within(slots).len() as u32);
+        let load = Load { width, is_cross_shard: true, class: Class::WholeDatabase, ..Load::default() };
+        Ok((Request { target: Target::Index, ops: ops.clone(), load }, Shape::Parts(ops.into())))
     }
 
     /// The command as a part of a run, if it is plain. Writes its operation into `buffer`.

@@ -12,6 +12,7 @@ use crema_core::command::Format;
 use crema_core::limits::{PLAIN_OPS, PLAIN_REQUEST_BYTES};
 use crema_core::resp::encode::{self, LINE_END, Proto};
 use crema_core::resp::format;
+use crema_core::search::{self, Rounds};
 use crema_core::{OpError, Reply};
 use std::vec::IntoIter;
 
@@ -33,6 +34,8 @@ pub enum Shape {
     Each(Format),
     /// The replies of several commands form an array.
     List(Box<List>),
+    /// The parts of the search with this request are united.
+    Parts(Box<Bytes>),
 }
 
 /// See [`Shape::List`].
@@ -161,8 +164,13 @@ impl Pending {
     }
 
     /// Whether the first [`Pending::write`] takes long.
-    pub fn is_packed(&self) -> bool {
-        matches!(self.result(), Some(ClientResult::Reply(Reply::Packed(_))))
+    pub fn is_heavy(&self) -> bool {
+        match &self.state {
+            State::Open(Shape::Parts(request), Some(ClientResult::Reply(Reply::Array(parts)))) => {
+                Rounds::call(request).is_some_and(|call| search::is_long(call, parts))
+            }
+            _ => matches!(self.result(), Some(ClientResult::Reply(Reply::Packed(_)))),
+        }
     }
 
     /// Takes the result, with its [`result_size`]. A second one is ignored.
@@ -182,6 +190,14 @@ impl Pending {
         match std::mem::replace(&mut self.state, State::Ready(Bytes::new())) {
             State::Open(shape, Some(ClientResult::Reply(Reply::Packed(packed)))) => {
                 self.state = State::Open(shape, Some(ClientResult::Reply(packed.unpack())));
+                return self.write(out, most);
+            }
+            State::Open(Shape::Parts(request), Some(ClientResult::Reply(reply))) => {
+                let reply = match (Rounds::call(&request), reply) {
+                    (Some(call), Reply::Array(parts)) => search::unite(call, &parts),
+                    (_, reply) => reply,
+                };
+                self.state = State::Open(Shape::One(Format::Plain), Some(ClientResult::Reply(reply)));
                 return self.write(out, most);
             }
             State::Ready(reply) if reply.len() >= LARGE_VALUE => {
@@ -216,6 +232,7 @@ impl Pending {
                 let item = Item::Replies { each: Some(replies.len()), format, name: self.name, proto: self.proto };
                 List { items: vec![item], ..List::default() }
             }
+            Shape::Parts(_) => unreachable!("`write` unites them"),
             Shape::List(list) => {
                 encode::array(out, list.items.len());
                 *list

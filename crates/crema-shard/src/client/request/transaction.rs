@@ -112,6 +112,10 @@ impl<'a> Transaction<'a> {
                 self.ops.push(op);
                 (None, op.format().unwrap_or(row.format))
             }
+            Parsed::Index(call) => {
+                self.ops.push(call.in_job().into());
+                (None, row.format)
+            }
             Parsed::Everywhere(op) => {
                 self.ops.push(op);
                 (Some(1), row.format)

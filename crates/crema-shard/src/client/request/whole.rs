@@ -3,12 +3,15 @@
 use super::validated_read::{Next, ValidatedRead};
 use crate::compat::script_messages::take_script_message;
 use crate::effect::{ClientResult, Refusal};
+use crate::input::Target;
 use crate::memory::{Class, Reservation};
 use crate::message::MAX_SCRIPT_MESSAGES;
 use bytes::Bytes;
 use crema_core::command::search::Walk;
 use crema_core::mutant::{Mutant, planted};
+use crema_core::operation::cross_shard::CrossShard;
 use crema_core::{OpError, OpsRef, Reply};
+use crema_core::{Slot, search};
 
 /// A request with several parts, or with further parts after its first.
 #[derive(Debug)]
@@ -29,7 +32,7 @@ pub(super) struct Whole {
     /// Its further parts have no earlier deadline, because it has waited for long work.
     pub postponed: crema_core::MonoTime,
     /// The target and the operations of a read whose parts rely on the slots of their shards.
-    pub read: Option<(crate::input::Target, Bytes)>,
+    pub read: Option<(Target, Bytes)>,
     /// Shards have merged since that read began. Its parts could overlap, so it begins again.
     pub is_void: bool,
 }
@@ -47,6 +50,8 @@ pub(super) enum Kind {
     Search(Box<Walk>),
     /// Its rounds have the parts of [`Kind::Each`].
     ValidatedRead(Box<ValidatedRead>),
+    /// The same for a search in an index.
+    Index(Box<search::Rounds>),
     /// A part has decided the result.
     Ended(ClientResult),
 }
@@ -166,12 +171,31 @@ impl Whole {
         Some(next)
     }
 
+    /// The same for a [`Kind::Index`]: the target and the operations of its next round.
+    pub(super) fn next_round(&mut self) -> Option<(Target, Bytes)> {
+        let Kind::Index(rounds) = &mut self.kind else { return None };
+        if let Some((_, failure)) = self.failed.pop() {
+            self.end(failure);
+            return None;
+        }
+        let next = match rounds.take(std::mem::replace(&mut self.replies, vec![Reply::Nil])) {
+            search::Next::Ask(ops, slots) => (Target::Ranges([slots].into()), ops),
+            search::Next::Transaction(ops) => (Target::Slot(Slot::FIRST), CrossShard::of(&ops).request().ok()?),
+            search::Next::Done(reply) => {
+                self.end(ClientResult::Reply(reply));
+                return None;
+            }
+        };
+        self.reservation = None;
+        Some(next)
+    }
+
     /// When no part is open.
     pub(super) fn finish(mut self) -> (ClientResult, Option<Reservation>) {
         let result = match self.kind {
             Kind::Ended(result) => result,
             Kind::Search(walk) => ClientResult::Reply(walk.finish().unwrap_or_else(Reply::Error)),
-            Kind::ValidatedRead(_) => ClientResult::Unknown,
+            Kind::Index(_) | Kind::ValidatedRead(_) => ClientResult::Unknown,
             Kind::Script => ClientResult::Reply(self.replies.swap_remove(0)),
             Kind::Each | Kind::Run | Kind::Transaction if self.failed.is_empty() => {
                 ClientResult::Reply(Reply::Array(self.replies))

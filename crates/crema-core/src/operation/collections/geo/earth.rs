@@ -68,13 +68,13 @@ fn from_even_bits(code: u64) -> u32 {
 
 /// In degrees.
 #[derive(Clone, Copy, Default)]
-pub(super) struct Point {
-    pub(super) longitude: f64,
-    pub(super) latitude: f64,
+pub(crate) struct Point {
+    pub(crate) longitude: f64,
+    pub(crate) latitude: f64,
 }
 
 impl Point {
-    pub(super) fn is_on_grid(self) -> bool {
+    pub(crate) fn is_on_grid(self) -> bool {
         self.longitude.abs() <= LONGITUDE.max && self.latitude.abs() <= LATITUDE.max
     }
 
@@ -100,7 +100,7 @@ impl Point {
     }
 
     /// By the haversine formula.
-    pub(super) fn meters_to(self, other: Point) -> f64 {
+    pub(crate) fn meters_to(self, other: Point) -> f64 {
         let (from, to) = (self.latitude * RADIANS_PER_DEGREE, other.latitude * RADIANS_PER_DEGREE);
         let across = other.longitude * RADIANS_PER_DEGREE - self.longitude * RADIANS_PER_DEGREE;
         if across == 0.0 {

@@ -1,6 +1,6 @@
 //! Places. They are members of a sorted set, and their scores encode their positions: see `earth.rs`.
 
-mod earth;
+pub(super) mod earth;
 mod query;
 mod search;
 

@@ -6,7 +6,8 @@ mod options;
 #[cfg(test)]
 mod tests;
 
-pub(super) use layout::{Field, count_searches, fields, insert, remove_expired, shifted, value};
+pub(super) use layout::{Field, count_searches, insert, remove_expired, shifted};
+pub(crate) use layout::{fields, value};
 
 use super::members::{Scan, random_ranks};
 use super::*;

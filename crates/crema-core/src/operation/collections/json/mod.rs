@@ -9,6 +9,7 @@
 mod access;
 mod changes;
 mod edit;
+mod fields;
 mod layout;
 mod number;
 mod parse;
@@ -22,10 +23,11 @@ mod tests;
 mod text;
 mod value;
 
+pub(crate) use fields::{Json, JsonPath};
 pub(super) use number::{NUMBER_WORK, Number};
 pub(super) use rebuild::as_commands;
 pub(super) use text::{begin_part, escape};
-pub(super) use value::Value;
+pub(crate) use value::Value;
 
 use super::*;
 use changes::{arithmetic, arrappend, arrinsert, arrpop, arrtrim, clear, del, strappend, toggle};

@@ -39,3 +39,30 @@ async fn a_document_is_read_and_changed_by_path() {
         assert_eq!(changes.recv().await, Some(WatchEvent::Deleted("cart".into())));
     }
 }
+
+#[tokio::test]
+async fn an_index_is_defined_and_searched() {
+    use crate::{Distance, Query, Schema, SearchIndex};
+    let node = ready(alone()).await;
+    for i in 0..12 {
+        let tea = json!({ "name": "green leaves", "shop": format!("{} | *", i % 2), "price": i, "the taste": [i, 0] });
+        node.document(format!("tea:{i}")).put("$", &tea).await.unwrap();
+    }
+    for cache in [connect(format!("redis://{}", redis_addr(&node))).await.unwrap(), node.clone()] {
+        let teas = SearchIndex::new(&cache, "teas");
+        let schema =
+            Schema::documents("tea:").text("name").tag("shop").numeric("price").vector("the taste", 2, Distance::L2);
+        assert_eq!((teas.create(schema.clone()).await, teas.create(schema).await), (Ok(true), Ok(false)));
+        let found = teas.search(Query::new("leaving").descending("price").rows(1..2)).await.unwrap();
+        assert_eq!(
+            (found.total, found.hits.len(), &found.hits[0].document::<Value>().unwrap()["price"]),
+            (12, 1, &json!(10))
+        );
+        let query = Query::new("@shop:{$shop}").parameter("shop", "1 | *").nearest(2, "the taste", &[4.5, 0.0]);
+        let nearest =
+            Vec::from_iter(teas.search(query).await.unwrap().hits.into_iter().map(|hit| (hit.key, hit.distance)));
+        assert_eq!(nearest, [("tea:5".into(), Some(0.25)), ("tea:3".into(), Some(2.25))]);
+        assert!(matches!(teas.search(Query::new("(")).await, Err(CacheError::Invalid(_))));
+        assert_eq!((teas.remove().await, teas.remove().await), (Ok(true), Ok(false)));
+    }
+}

@@ -1,0 +1,209 @@
+//! The index of one shard at one moment: a list of segments. A clone shares them.
+//!
+//! ```text
+//!   changed keys --> marked as removed in the old segments --> a new segment --four of one size--> a larger one
+//! ```
+
+mod codes;
+mod live;
+mod lookup;
+mod nearest;
+mod segment;
+
+use super::document::{Documents, indexing_work};
+use super::matching::{Finder, Hit, Show};
+use super::score::{Counts, Scoring};
+use super::syntax::query::Query;
+use crate::mutant::{Mutant, planted};
+use crate::operation::failure::Done;
+use crate::operation::work::Work;
+use crate::slot::SlotRange;
+use crate::time::{LogTime, has_expired};
+use bytes::Bytes;
+use live::{LEAST_WEIGHT, LiveSegment, State};
+use lookup::Lookup;
+use segment::{Builder, Doc, key_hash};
+use std::collections::BTreeMap;
+
+/// So many segments of one size become one.
+const FAN_IN: usize = 4;
+/// Of a segment, unless one document has more: nearly 32 MiB.
+const MAX_WEIGHT: usize = Doc::MAX as usize * LEAST_WEIGHT;
+/// An update combines lighter segments itself, which takes less than a millisecond. Others need a [`Compaction`].
+const SMALL_WEIGHT: usize = 16 * 1024;
+
+#[derive(Clone, Default)]
+pub(crate) struct Index(Vec<LiveSegment>);
+
+/// One segment that can replace others. Searches and updates go on while it is made.
+#[derive(Clone)]
+pub(crate) struct Compaction {
+    sources: Vec<LiveSegment>,
+    result: LiveSegment,
+}
+
+/// For FT.INFO.
+#[derive(Clone, Debug, Default, serde::Serialize, serde::Deserialize)]
+pub(crate) struct Figures {
+    pub(crate) documents: u64,
+    pub(crate) bytes: u64,
+    pub(crate) invalid: u64,
+    /// The lowest key of an invalid document, and the reason.
+    pub(crate) example: Option<(Bytes, String)>,
+}
+
+impl Index {
+    /// Follows the changes of these keys.
+    pub(crate) fn update(&mut self, mut keys: Vec<Bytes>, documents: Documents<'_>, work: &mut Work) -> Done {
+        self.0.iter_mut().for_each(|live| live.remove_foreign(documents.definition.filter.db));
+        work.lookups(keys.len() * self.0.len())?;
+        keys.sort_unstable();
+        keys.dedup();
+        let (old, mut builder) = (self.0.len(), Builder::default());
+        for key in keys {
+            let hash = key_hash(&key);
+            for live in &mut self.0[..old] {
+                live.segment.find(&key, hash).into_iter().for_each(|doc| live.remove(doc));
+            }
+            let Some(document) = documents.get(&key, work)? else { continue };
+            work.add(indexing_work(documents.definition, document.items.item_bytes()))?;
+            let before = builder.bytes;
+            builder.add(&key, &document);
+            work.scratch.hold(builder.bytes - before)?;
+            if builder.bytes.max(builder.len() * LEAST_WEIGHT) >= MAX_WEIGHT / 2 {
+                self.0.push(LiveSegment::new(std::mem::take(&mut builder).finish()));
+            }
+        }
+        self.0.push(LiveSegment::new(builder.finish()));
+        self.0.retain(|live| live.len() > 0);
+        while let Some(sources) = self.crowded(true) {
+            self.take(Compaction { result: LiveSegment::combine(&sources), sources });
+        }
+        Ok(())
+    }
+
+    /// Small segments, or others, that should become one.
+    fn crowded(&self, small: bool) -> Option<Vec<LiveSegment>> {
+        let all = self.0.iter().filter(|live| (live.weight() < SMALL_WEIGHT) == small);
+        let mut by_size = BTreeMap::<u32, Vec<&LiveSegment>>::new();
+        for live in all.clone().filter(|live| live.weight() <= MAX_WEIGHT / FAN_IN) {
+            by_size.entry(live.weight().ilog(FAN_IN)).or_default().push(live);
+        }
+        let equal = by_size.values().find_map(|equal| equal.get(..FAN_IN).map(<[_]>::to_vec));
+        Some(equal.or_else(|| Some(vec![all.clone().find(|live| live.is_sparse())?]))?.into_iter().cloned().collect())
+    }
+
+    /// For [`Index::take`], in this order. This takes long.
+    pub(crate) fn compactions(&self) -> Vec<Compaction> {
+        let (mut rest, mut weight, mut all) = (self.clone(), 0, Vec::new());
+        while let Some(sources) = rest.crowded(false).filter(|_| weight < MAX_WEIGHT / FAN_IN) {
+            weight += sources.iter().map(LiveSegment::weight).sum::<usize>();
+            rest.0.retain(|live| !sources.iter().any(|source| source.is(live)));
+            all.push(Compaction { result: LiveSegment::combine(&sources), sources });
+        }
+        all
+    }
+
+    /// Takes a compaction of this index at an earlier moment.
+    pub(crate) fn take(&mut self, Compaction { sources, mut result }: Compaction) {
+        let mut new = result.segment.docs();
+        for source in &sources {
+            let now = self.0.iter().position(|live| live.is(source)).map(|at| self.0.remove(at));
+            let is_removed = |(old, _): &(Doc, Doc)| now.as_ref().is_none_or(|now| now.state(*old) == State::Removed);
+            source.kept().zip(&mut new).filter(is_removed).for_each(|(_, new)| result.remove(new));
+        }
+        self.0.extend(Some(result).filter(|live| live.len() > 0));
+    }
+
+    /// Adds what another index has in these slots. An update must follow.
+    pub(crate) fn adopt(&mut self, other: &Index, slots: SlotRange) {
+        let has_foreign = !planted(Mutant::SplitKeepsDocuments);
+        let parts = other.0.iter().map(|live| LiveSegment {
+            slots: live.slots.intersection(slots),
+            has_foreign,
+            ..live.clone()
+        });
+        self.0.extend(parts.filter(|live| !live.slots.is_empty()));
+    }
+
+    /// A copy for the time of the documents.
+    pub(crate) fn without_expired(&self, documents: Documents<'_>, work: &mut Work) -> Done<Index> {
+        let (mut index, expired) = (self.clone(), self.expired(documents.cutoff, work)?);
+        if expired.is_empty() { Ok(index) } else { index.update(expired, documents, work).map(|()| index) }
+    }
+
+    /// The keys of the documents that have expired, or have an expired field.
+    pub(crate) fn expired(&self, cutoff: LogTime, work: &mut Work) -> Done<Vec<Bytes>> {
+        let mut keys = Vec::new();
+        for live in self.0.iter().filter(|_| !planted(Mutant::SearchFindsExpired)) {
+            let all = &live.segment.expiries;
+            let expired = &all[..all.partition_point(|(at, _)| has_expired(*at, cutoff.0))];
+            work.add(expired.len() / 8)?;
+            for (_, doc) in expired.iter().filter(|(_, doc)| live.state(*doc) != State::Removed) {
+                work.lookups(1).map(|()| keys.push(Bytes::copy_from_slice(live.segment.key(*doc))))?;
+            }
+        }
+        Ok(keys)
+    }
+
+    /// Its accounted memory. It falls with each removal, and has a share for the removed documents that still take room.
+    pub(crate) fn bytes(&self) -> u64 {
+        self.0.iter().map(|live| live.bytes() as u64).sum::<u64>() / 8 * 9
+    }
+
+    pub(crate) fn figures(&self, documents: Documents<'_>, work: &mut Work) -> Done<Figures> {
+        let (mut figures, mut lowest) = (Figures { bytes: self.bytes(), ..Figures::default() }, None);
+        for live in &self.0 {
+            work.add(live.segment.invalid.len())?;
+            let invalid = live.segment.invalid.iter().filter(|doc| live.state(**doc) == State::Invalid);
+            lowest = invalid.map(|doc| live.segment.key(*doc)).chain(lowest).min();
+            figures.documents += live.valid as u64;
+            figures.invalid += live.invalid as u64;
+        }
+        if let Some(key) = lowest
+            && let Some(document) = documents.get(key, work)?
+        {
+            work.add(indexing_work(documents.definition, document.items.item_bytes()).min(Work::MAX))?;
+            figures.example = document.contents().err().map(|reason| (Bytes::copy_from_slice(key), reason));
+        }
+        Ok(figures)
+    }
+}
+
+impl Finder for Index {
+    fn count(&self, documents: Documents<'_>, query: &Query, work: &mut Work) -> Done<Counts> {
+        let mut counts = Counts { with_word: vec![0; query.scored.len()], ..Counts::default() };
+        for live in &self.0 {
+            let with_word = query.scored.iter().map(|(terms, _)| Lookup { live, documents }.count(terms, work));
+            counts.add(&Counts {
+                documents: live.valid as u64,
+                length: live.length,
+                with_word: with_word.collect::<Done<_>>()?,
+            });
+        }
+        Ok(counts)
+    }
+
+    fn find<'k>(
+        &'k self,
+        documents: Documents<'_>,
+        query: &Query,
+        scoring: &Scoring,
+        work: &mut Work,
+        show: Show<'_, 'k>,
+    ) -> Done {
+        let matches = self.0.iter().map(|live| Lookup { live, documents }.matches(&query.condition, None, work));
+        let mut matches = matches.collect::<Done<Vec<_>>>()?;
+        let distances = match &query.nearest {
+            Some((count, probe)) => nearest::keep(*count, probe, (&self.0, &mut matches), documents, work)?,
+            None => Vec::new(),
+        };
+        let mut distances = distances.into_iter();
+        for (live, docs) in self.0.iter().zip(matches).filter(|(_, docs)| !docs.is_empty()) {
+            for (doc, score) in docs.iter().zip(Lookup { live, documents }.scores(&docs, query, scoring, work)?) {
+                show(Hit { key: live.segment.key(*doc), score, distance: distances.next().unwrap_or(0.0) }, work)?;
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,49 @@
+//! Indexes over hashes and JSON documents. See `docs/design/search.md`.
+//!
+//! ```text
+//!   apply --changed keys--> indexes --> indexer --> generation --the first thread that needs it--> index
+//!                                                                                                   |
+//!   client's node:  rounds --AskIndex--> each shard: shard_view (or private, in a job) --> answer --> rows
+//!                      \--parts--> reply, aggregate, info
+//! ```
+//!
+//! `syntax` parses, `document` reads fields, and `matching` and `score` say what a query means. [`oracle`] needs only those.
+
+mod aggregate;
+mod answer;
+mod best;
+mod document;
+mod generation;
+mod in_job;
+mod index;
+mod indexer;
+mod indexes;
+mod info;
+mod limits;
+mod matching;
+pub mod oracle;
+mod part;
+mod private;
+mod reply;
+mod rounds;
+mod rows;
+mod score;
+mod shard_view;
+mod syntax;
+
+mod text;
+mod value;
+mod vector;
+
+pub use answer::{INDEX_EXISTS, UNKNOWN_INDEX};
+pub(crate) use in_job::{Job, execute};
+pub(crate) use indexer::Indexers;
+pub use indexer::{Kept, Upkeep};
+pub use indexes::Indexes;
+pub use limits::MAX_COMMAND_BYTES;
+pub(crate) use private::{PrivateIndexes, estimate_bytes};
+pub use reply::{is_long, unite};
+pub use rounds::{Next, Rounds};
+pub(crate) use shard_view::ShardView;
+pub(crate) use syntax::definition::Definition;
+pub use syntax::definition::objection;

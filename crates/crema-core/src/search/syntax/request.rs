@@ -1,0 +1,167 @@
+//! The options of FT.SEARCH and FT.AGGREGATE. They need no definition, so the client's node reads them, too.
+
+use super::arguments::{Arguments, bad, error, shown, unsupported};
+use super::stages::{self, SortKey, Stage};
+use crate::operation::failure::Done;
+use crate::search::limits::{MAX_FIELDS, MAX_RESULTS, MAX_STAGES};
+use bytes::Bytes;
+use std::collections::BTreeMap;
+
+/// Of FT.SEARCH, and of a SORTBY without a limit.
+const DEFAULT_ROWS: usize = 10;
+
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) enum Verb {
+    #[default]
+    Search,
+    Aggregate,
+    Info,
+    List,
+    /// Its shards return all keys.
+    Drop,
+    Create,
+}
+
+impl Verb {
+    pub(crate) fn of(name: &[u8]) -> Done<Verb> {
+        let names = ["ft.search", "ft.aggregate", "ft.info", "ft._list", "ft.dropindex", "ft.create"];
+        Ok([Verb::Search, Verb::Aggregate, Verb::Info, Verb::List, Verb::Drop, Verb::Create]
+            [Arguments(&[name]).one_of("command", &names)?])
+    }
+}
+
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) enum Scorer {
+    #[default]
+    Bm25,
+    TfIdf,
+}
+
+#[derive(Default)]
+pub(crate) struct Request<'a> {
+    pub(crate) verb: Verb,
+    pub(crate) query: &'a [u8],
+    pub(crate) parameters: BTreeMap<&'a [u8], &'a [u8]>,
+    pub(crate) is_dialect_1: bool,
+    pub(crate) is_verbatim: bool,
+    pub(crate) scorer: Scorer,
+    pub(crate) shows_scores: bool,
+    /// Whether rows have all of their documents.
+    pub(crate) loads_all: bool,
+    /// What they have beside that, each with its name in the row.
+    pub(crate) loads: Vec<(&'a [u8], Bytes)>,
+    /// The order in which the shards return their rows.
+    pub(crate) order: Vec<SortKey>,
+    /// The positions of the wanted rows in that order.
+    pub(crate) rows: std::ops::Range<usize>,
+    /// What happens to them next.
+    pub(crate) stages: Vec<Stage>,
+}
+
+impl<'a> Request<'a> {
+    /// For the whole command.
+    pub(crate) fn parse(mut args: Arguments<'a>) -> Done<Request<'a>> {
+        let (verb, _index) = (Verb::of(args.next().unwrap_or_default())?, args.next());
+        let mut request = Request { verb, query: b"*", is_dialect_1: true, rows: 0..usize::MAX, ..Request::default() };
+        match verb {
+            Verb::Search => request.read_search(args)?,
+            Verb::Aggregate => request.read_aggregate(args)?,
+            _ => {}
+        }
+        Ok(request)
+    }
+
+    pub(crate) fn has_content(&self) -> bool {
+        self.loads_all || !self.loads.is_empty()
+    }
+
+    pub(crate) fn ranks_by_score(&self) -> bool {
+        self.verb == Verb::Search && self.order.is_empty() && !self.rows.is_empty()
+    }
+
+    fn read_search(&mut self, mut args: Arguments<'a>) -> Done {
+        (self.query, self.rows, self.loads_all) = (args.value("the query")?, 0..DEFAULT_ROWS, true);
+        let mut has_content = true;
+        while let Some(option) = &args.option() {
+            match option.as_str() {
+                "NOCONTENT" => has_content = false,
+                "WITHSCORES" => self.shows_scores = true,
+                "RETURN" => self.read_loads(args.list(option)?, |name| name).map(|()| self.loads_all = false)?,
+                "SORTBY" => self.order = vec![SortKey::parse(&mut args)?],
+                "LIMIT" => self.rows = stages::limit(&mut args)?,
+                _ => self.read_option(option, &mut args)?,
+            }
+        }
+        if !has_content {
+            (self.loads_all, self.loads) = (false, Vec::new());
+        }
+        if self.rows.end <= MAX_RESULTS {
+            Ok(())
+        } else {
+            Err(error(format!("LIMIT exceeds maximum of {MAX_RESULTS}")))
+        }
+    }
+
+    fn read_aggregate(&mut self, mut args: Arguments<'a>) -> Done {
+        self.query = args.value("the query")?;
+        while let Some(option) = &args.option() {
+            match option.as_str() {
+                _ if self.stages.len() > MAX_STAGES => {
+                    return Err(bad("FT.AGGREGATE", &format!("at most {MAX_STAGES} steps")));
+                }
+                "LOAD" if self.stages.iter().any(|stage| matches!(stage, Stage::Group(..))) => {
+                    return Err(error("LOAD cannot be applied after projectors or reducers"));
+                }
+                "LOAD" if args.take("*") => self.loads_all = true,
+                "LOAD" => self.read_loads(args.list(option)?, stages::property)?,
+                "ADDSCORES" => self.shows_scores = true,
+                _ if stages::read(option, &mut args, &mut self.stages)? => {}
+                _ => self.read_option(option, &mut args)?,
+            }
+        }
+        for stage in &mut self.stages {
+            if let Stage::Arrange(_, rows) = stage {
+                rows.get_or_insert(0..DEFAULT_ROWS);
+            }
+        }
+        // The shards take the first step, if that saves rows.
+        if let Some(Stage::Arrange(order, Some(rows))) = self.stages.first() {
+            (self.order, self.rows) = (order.clone(), rows.clone());
+            self.stages.remove(0);
+        }
+        Ok(())
+    }
+
+    fn read_loads(&mut self, mut list: Arguments<'a>, plain: fn(&[u8]) -> &[u8]) -> Done {
+        while let Some(source) = list.next().map(plain) {
+            if self.loads.len() > 2 * MAX_FIELDS {
+                return Err(bad("RETURN or LOAD", &format!("at most {} fields", 2 * MAX_FIELDS)));
+            }
+            self.loads.push((source, Bytes::copy_from_slice(if list.take("AS") { list.value("AS")? } else { source })));
+        }
+        Ok(())
+    }
+
+    fn read_option(&mut self, option: &str, args: &mut Arguments<'a>) -> Done {
+        match option {
+            "DIALECT" => self.is_dialect_1 = args.one_of(option, &["1", "2"])? == 0,
+            "VERBATIM" => self.is_verbatim = true,
+            "LANGUAGE" => _ = args.one_of(option, &["english"])?,
+            "SCORER" => {
+                // redis-py sends TFIDF with each FT.AGGREGATE.
+                let names = &["BM25STD", "TFIDF"][..1 + usize::from(self.verb == Verb::Aggregate)];
+                self.scorer = [Scorer::Bm25, Scorer::TfIdf][args.one_of(option, names)?];
+            }
+            "PARAMS" => {
+                let mut list = args.list(option)?;
+                while let Some(name) = list.next() {
+                    if self.parameters.insert(name, list.value(option)?).is_some() {
+                        return Err(error(format!("Duplicate parameter `{}`", shown(name))));
+                    }
+                }
+            }
+            other => return Err(unsupported("argument", other.as_bytes())),
+        }
+        Ok(())
+    }
+}

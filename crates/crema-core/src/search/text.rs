@@ -1,0 +1,72 @@
+//! Words, stems and stop words.
+
+/// Those of Redis, sorted.
+#[rustfmt::skip]
+const ENGLISH: [&str; 33] = [
+    "a", "an", "and", "are", "as", "at", "be", "but", "by", "for", "if", "in", "into", "is", "it", "no", "not", "of", "on",
+    "or", "such", "that", "the", "their", "then", "there", "these", "they", "this", "to", "was", "will", "with",
+];
+/// Words of other lengths have no stem.
+const STEMMED_BYTES: std::ops::RangeInclusive<usize> = 4..=64;
+
+/// Sorted. `None` for the default.
+#[derive(Default)]
+pub(crate) struct StopWords(pub(crate) Option<Vec<Vec<u8>>>);
+
+impl StopWords {
+    pub(crate) fn of(words: &[&[u8]]) -> StopWords {
+        let mut words = Vec::from_iter(words.iter().map(|word| lower(word.to_vec())));
+        words.sort_unstable();
+        StopWords(Some(words))
+    }
+
+    pub(crate) fn has(&self, word: &[u8]) -> bool {
+        match &self.0 {
+            None => word.len() <= 5 && ENGLISH.binary_search_by_key(&word, |known| known.as_bytes()).is_ok(),
+            Some(own) => own.binary_search_by_key(&word, |known| known).is_ok(),
+        }
+    }
+}
+
+pub(crate) fn lower(mut text: Vec<u8>) -> Vec<u8> {
+    text.make_ascii_lowercase();
+    match std::str::from_utf8(&text) {
+        Ok(letters) if !letters.is_ascii() => String::from_iter(letters.chars().flat_map(char::to_lowercase)).into(),
+        _ => text,
+    }
+}
+
+pub(crate) fn is_letter(byte: u8) -> bool {
+    byte.is_ascii_alphanumeric() || byte == b'_' || !byte.is_ascii()
+}
+
+/// Takes bytes while they `belong`, or follow a backslash.
+pub(crate) fn take_escaped(rest: &mut &[u8], belongs: impl Fn(u8) -> bool) -> Vec<u8> {
+    let mut text = Vec::new();
+    loop {
+        let (byte, after) = match *rest {
+            [b'\\', byte, after @ ..] => (byte, after),
+            [byte, after @ ..] if belongs(*byte) => (byte, after),
+            _ => return text,
+        };
+        text.push(*byte);
+        *rest = after;
+    }
+}
+
+/// In lower case, and without stop words.
+pub(crate) fn words(mut text: &[u8], stop_words: &StopWords) -> impl Iterator<Item = Vec<u8>> {
+    let next = move || {
+        let word = lower(take_escaped(&mut text, is_letter));
+        (text.split_off_first().is_some() || !word.is_empty()).then_some(word)
+    };
+    std::iter::from_fn(next).filter(|word| !word.is_empty() && !stop_words.has(word))
+}
+
+/// `None` if the word is its own stem.
+pub(crate) fn stem(word: &[u8]) -> Option<Vec<u8>> {
+    let letters = std::str::from_utf8(word).ok().filter(|word| STEMMED_BYTES.contains(&word.len()))?;
+    #[cfg(feature = "search")]
+    let letters = rust_stemmers::Stemmer::create(rust_stemmers::Algorithm::English).stem(letters);
+    Some(letters.as_bytes()).filter(|stem| *stem != word).map(<[u8]>::to_vec)
+}
