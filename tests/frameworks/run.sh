@@ -16,7 +16,7 @@ packages=$(realpath -m "${CREMA_PACKAGES:-$temp/packages}")
 mkdir -p "$packages"
 cp -r "$(dirname "$0")"/{python,node,ruby,php} "$temp"
 cd "$temp"
-ln -s "$packages"/{venv,arq,node/node_modules} .
+ln -s "$packages"/{venv,arq,agents,llama,mem0,node/node_modules} .
 export CREMA_SECONDS=8
 nodes=${CREMA_NODES:-3}
 runs=0
@@ -114,8 +114,11 @@ pip_install() {
 if command -v python3 >/dev/null; then
   pip_install venv cachelib celery django flask flask-caching redis aiocache django-redis dogpile.cache \
     flask-limiter pottery redlock-py rq dramatiq huey channels-redis
-  # arq needs an older redis-py.
+  pip_install agents langgraph langgraph-checkpoint-redis redisvl langchain-redis litellm redis-om
+  # These need an older redis-py.
   pip_install arq arq
+  pip_install llama llama-index-vector-stores-redis
+  pip_install mem0 mem0ai 'redis<6' redisvl
   version() { basename "${2:-venv}"/lib/*/site-packages/"${1//[-.]/_}"-*.dist-info .dist-info | cut -d- -f2; }
   run Flask-Caching "$(version flask-caching)" leader venv/bin/python python/flask_cache.py
   run cachelib "$(version cachelib)" leader venv/bin/python python/cachelib_cache.py
@@ -137,6 +140,16 @@ if command -v python3 >/dev/null; then
   run_queue arq "$(version arq arq)" arq/bin/python python/arq_jobs.py
   run_queue huey "$(version huey)" venv/bin/python python/huey_jobs.py
   run_queue channels_redis "$(version channels-redis)" venv/bin/python python/channels_jobs.py
+  # Otherwise, two libraries call their makers.
+  export MEM0_TELEMETRY=false MEM0_DIR=$temp/memories LITELLM_LOCAL_MODEL_COST_MAP=true
+  search() { run "Search, $1" "$(version "$2" "${4:-agents}")" leader "${4:-agents}/bin/python" "python/$3"; }
+  search LangGraph langgraph-checkpoint-redis langgraph_memory.py
+  search RedisVL redisvl redisvl_search.py
+  search langchain-redis langchain-redis langchain_store.py
+  search LiteLLM litellm litellm_cache.py
+  search mem0 mem0ai mem0_memory.py mem0
+  search "Redis OM for Python" redis-om redis_om_models.py
+  search LlamaIndex llama-index-vector-stores-redis llama_store.py llama
 else
   skip Python "python3 is not installed"
 fi
@@ -144,7 +157,8 @@ fi
 if command -v npm >/dev/null; then
   [ -d node_modules ] || npm install --silent --prefix "$packages/node" redis connect-redis express express-session \
     socket.io socket.io-client @socket.io/redis-adapter @socket.io/redis-streams-adapter ioredis redlock@4 \
-    rate-limiter-flexible express-rate-limit rate-limit-redis keyv @keyv/redis cache-manager bullmq
+    rate-limiter-flexible express-rate-limit rate-limit-redis keyv @keyv/redis cache-manager bullmq \
+    redis-om @langchain/redis @langchain/core redis4@npm:redis@4
   version() { node -p "require('./node_modules/$1/package.json').version"; }
   run "node-redis client-side cache" "$(version redis)" leader node node/client_cache.mjs
   run connect-redis "$(version connect-redis)" leader node node/sessions.mjs
@@ -159,6 +173,8 @@ if command -v npm >/dev/null; then
   run cache-manager "$(version cache-manager)" leader node node/cache_manager.mjs
   run_queue BullMQ "$(version bullmq)" node node/bullmq.mjs
   run_queue "Socket.IO streams" "$(version @socket.io/redis-streams-adapter)" node node/socket_io_jobs.mjs
+  run "Search, Redis OM for Node.js" "$(version redis-om)" leader node node/redis_om.mjs
+  run "Search, @langchain/redis" "$(version @langchain/redis)" leader node node/langchain.mjs
 else
   skip Node.js "npm is not installed"
 fi
