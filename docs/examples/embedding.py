@@ -3,7 +3,7 @@
 import numpy  # type: ignore[import-not-found]
 import onnxruntime  # type: ignore[import-not-found]
 from huggingface_hub import hf_hub_download  # type: ignore[import-not-found]
-from tokenizers import Tokenizer  # type: ignore[import-not-found]
+from tokenizers import Padding, Tokenizer  # type: ignore[import-not-found]
 
 NAME = "Xenova/all-MiniLM-L6-v2"
 DIMENSIONS = 384
@@ -11,8 +11,9 @@ DIMENSIONS = 384
 
 class Model:
     def __init__(self) -> None:
-        self.tokenizer = Tokenizer.from_file(hf_hub_download(NAME, "tokenizer.json"))
-        self.tokenizer.enable_padding()
+        tokenizer = Tokenizer.from_file(hf_hub_download(NAME, "tokenizer.json"))
+        tokenizer.padding = Padding()
+        self.tokenizer = tokenizer.compile()
         self.session = onnxruntime.InferenceSession(hf_hub_download(NAME, "onnx/model.onnx"))
 
     def embed(self, sentences: list[str]) -> list[bytes]:

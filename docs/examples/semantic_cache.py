@@ -2,7 +2,7 @@
 
 Usage: python docs/examples/semantic_cache.py target/release/crema
 
-Needs `pip install redis huggingface_hub numpy onnxruntime tokenizers`. It starts its own cluster, on the ports of `crema dev`.
+Needs `pip install redis huggingface_hub numpy onnxruntime 'tokenizers>=1'`. It starts its own cluster, on the ports of `crema dev`.
 """
 
 import os
@@ -37,7 +37,7 @@ class SemanticCache:
 
 def show(model: Model, pids: list[int]) -> None:
     nodes = [Redis(port=FIRST_PORT + i, protocol=2, decode_responses=True) for i in range(len(pids))]
-    leader = int(nodes[0].execute_command("CLUSTER", "SLOTS")[0][2][2], 16) - 1
+    leader = int(nodes[0].execute_command("CLUSTER", "SLOTS")[0][2][2][-4:], 16) - 1
     cache = SemanticCache(nodes[leader - 1], model)
     cache.store("What is the capital of France?", "Paris")
     cache.store("How long should green tea steep?", "Two minutes")
@@ -54,7 +54,7 @@ def show(model: Model, pids: list[int]) -> None:
 
 
 def main() -> None:
-    model, pids = Model(), []
+    model, pids = Model(), list[int]()
     with subprocess.Popen([sys.argv[1], "dev", "--processes"], stdout=subprocess.PIPE, text=True) as cluster:
         try:
             for line in cluster.stdout or []:

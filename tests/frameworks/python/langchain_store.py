@@ -3,7 +3,11 @@
 from check import URLS, equal, new_key, repeat
 from langchain_core.embeddings import Embeddings
 from langchain_core.outputs import Generation
-from langchain_redis import RedisChatMessageHistory, RedisSemanticCache, RedisVectorStore
+from langchain_redis import (
+    RedisChatMessageHistory,
+    RedisSemanticCache,
+    RedisVectorStore,
+)
 from model import embed
 from redisvl.query.filter import Tag
 

@@ -2,7 +2,11 @@
 
 from check import URLS, equal, new_key, repeat
 from llama_index.core.schema import NodeRelationship, RelatedNodeInfo, TextNode
-from llama_index.core.vector_stores import MetadataFilter, MetadataFilters, VectorStoreQuery
+from llama_index.core.vector_stores import (
+    MetadataFilter,
+    MetadataFilters,
+    VectorStoreQuery,
+)
 from llama_index.vector_stores.redis import RedisVectorStore
 from model import DIMENSIONS, embed
 

@@ -4,7 +4,14 @@ from check import URLS, equal, new_key, repeat
 from model import DIMENSIONS, embed
 from redisvl.extensions.cache.llm import SemanticCache
 from redisvl.index import SearchIndex
-from redisvl.query import AggregateHybridQuery, CountQuery, FilterQuery, RangeQuery, TextQuery, VectorQuery
+from redisvl.query import (
+    AggregateHybridQuery,
+    CountQuery,
+    FilterQuery,
+    RangeQuery,
+    TextQuery,
+    VectorQuery,
+)
 from redisvl.query.filter import Geo, GeoRadius, Num, Tag, Text
 from redisvl.utils.vectorize import CustomVectorizer
 
