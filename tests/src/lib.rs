@@ -21,6 +21,7 @@ pub mod process;
 pub mod replay_cli;
 #[cfg(test)]
 mod schedules;
+pub mod search;
 pub mod seeds;
 pub mod sim;
 pub mod skip;
@@ -39,4 +40,5 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 #[doc = include_str!("../../README.md")]
 #[doc = include_str!("../../docs/embedding.md")]
 #[doc = include_str!("../../docs/json.md")]
+#[doc = include_str!("../../docs/search.md")]
 pub struct Examples;

@@ -64,6 +64,8 @@ mod redis;
 mod remote;
 #[path = "process/restores.rs"]
 mod restores;
+#[path = "process/search.rs"]
+mod search;
 #[path = "process/settings.rs"]
 mod settings;
 #[path = "process/sizes.rs"]

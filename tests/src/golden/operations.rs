@@ -1,6 +1,7 @@
 //! Examples of the operations in log entries.
 
 use super::*;
+use crema_core::operation::search_index::{AskIndex, IndexCall, PinIndex};
 
 pub(super) fn operations() -> Vec<(String, Op<'static>)> {
     let key = key();
@@ -102,6 +103,7 @@ pub(super) fn operations() -> Vec<(String, Op<'static>)> {
         CatalogChange::DeleteLibrary { 0: value },
         CatalogChange::FlushLibraries {},
         CatalogChange::UseScript { 0: [7; 20] },
+        CatalogChange::SetIndex { db: 3, name: value, definition: list },
     ] {
         add(format!("ChangeCatalog {name}"), script::ChangeCatalog(change).into());
     }
@@ -189,6 +191,10 @@ pub(super) fn operations() -> Vec<(String, Op<'static>)> {
     add("GetChanged".to_owned(), crema_core::operation::string::GetChanged::unless_equal(key, b"v").into());
     add("IdleTime".to_owned(), crema_core::operation::inspect::IdleTime { key }.into());
     add("Touch".to_owned(), crema_core::operation::inspect::Touch { key }.into());
+    let call = IndexCall { db: 3, resp3: true, command: visible, allowed: IndexCall::ALL_KEYS };
+    add("AskIndex".to_owned(), AskIndex { call, round: &[0, 0] }.into());
+    add("PinIndex".to_owned(), PinIndex { db: 3, name: b"i", id: 300 }.into());
+    add("RunScript.Searcher".to_owned(), call.in_job().into());
     all.extend(collections::operations());
     all
 }

@@ -260,11 +260,15 @@ pub const HUNTS: [Hunt; 79] = [
 ];
 
 /// Random faults seldom meet these. A scenario or a schedule finds each.
-pub const IN_SCENARIOS: [Mutant; 71] = [
+pub const IN_SCENARIOS: [Mutant; 75] = [
     Mutant::SilentMessageLoss,
     Mutant::OutcomeOverwritten,
     Mutant::DoubtEndsAtNewTime,
     Mutant::LockedKeyRemoved,
+    Mutant::SearchSeesLaterWrites,
+    Mutant::SearchReadsOnce,
+    Mutant::SplitKeepsDocuments,
+    Mutant::SearchFindsExpired,
     Mutant::ReadKeysUnlocked,
     Mutant::RunPassesDrop,
     Mutant::BlindWriteUnseen,

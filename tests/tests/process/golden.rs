@@ -106,6 +106,7 @@ fn writes(prefix: &str) -> Vec<String> {
         format!("XNACK {prefix}:stream group FAIL IDS 1 5-1 FORCE"),
         format!("XADD {prefix}:named IDMP producer name * a 1"),
         format!(r#"JSON.SET {prefix}:json $ {{"b":[1.5,"{}"],"a":{{"c":null}}}}"#, "long".repeat(600)),
+        format!("FT.CREATE {prefix} PREFIX 1 {prefix}: SCHEMA a NUMERIC b TAG"),
         format!("PFADD {prefix}:visitors a b c"),
         format!("ACL SETUSER {prefix} on >password ~{prefix}:* &news +@read (+set %W~other)"),
     ];
@@ -123,6 +124,7 @@ fn reads(prefix: &str) -> Vec<String> {
         ["XGROUP", _, key, ..] => format!("XINFO GROUPS {key}"),
         ["XNACK", key, group, ..] => format!("XPENDING {key} {group}"),
         ["JSON.SET", key, ..] => format!("JSON.GET {key} $..[0,'a']"),
+        ["FT.CREATE", index, ..] => format!("FT.SEARCH {index} @b:{{2}}"),
         ["PFADD", key, ..] => format!("PFCOUNT {key}"),
         ["ACL", _, user, ..] => format!("ACL GETUSER {user}"),
         ["XADD", key, ..] => format!("XRANGE {key} - +"),

@@ -129,7 +129,9 @@ fn the_page_of_commands_has_the_state_of_each_command_of_redis() {
             (None, _) => format!("**missing**: {}", note(&MISSING, &|start| name.starts_with(start)).expect(name)),
             (Some(_), Some(note)) => format!("**differs**: {note}"),
             // The server of the tests has no modules.
-            (Some(row), None) if !is_in_redis && row.group != "json" => "works; not in Redis".to_owned(),
+            (Some(row), None) if !is_in_redis && !["json", "search"].contains(&row.group) => {
+                "works; not in Redis".to_owned()
+            }
             (Some(row), None) => format!("works ({})", row.group),
         };
         same.entry(state).or_default().push(shown);

@@ -161,7 +161,7 @@ pub enum Parsed<'a> {
     /// SCAN, KEYS or RANDOMKEY.
     Search(Box<Search>),
     /// FT.SEARCH, or another command about an index.
-    Index(crate::operation::index::IndexCall<'a>),
+    Index(crate::operation::search_index::IndexCall<'a>),
     /// Nothing. Its row says what the node does.
     ForNode,
 }

@@ -33,7 +33,7 @@ use std::sync::Arc;
 /// The replies or effects of one request may have this part of the memory that a shard can get.
 const MEMORY_PARTS: u64 = 3;
 
-/// An applied [`crate::operation::index::PinIndex`].
+/// An applied [`crate::operation::search_index::PinIndex`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Pin {
     pub(crate) id: u128,

@@ -2,8 +2,8 @@
 
 use super::collections::blocking;
 use super::expiry::SetExpire;
-use super::index;
 use super::keys::ExpireCond;
+use super::search_index;
 use super::state::{Budget, State, Unread, View};
 use super::*;
 use crate::extras::changes::{Event, Events};
@@ -99,8 +99,8 @@ operations! {
     83 since 17 list CountFunctions(script::CountFunctions) on slot, checks nothing, returns no_value;
     84 since 17 list GetChanged(string::GetChanged<'a>) on key, checks nothing, returns value;
     85 since 17 list KeyLocks(key_locks::KeyLocks<'a>) on slot, checks content, returns no_value;
-    86 since 17 list AskIndex(index::AskIndex<'a>) on scope, checks content, returns value;
-    87 since 17 write PinIndex(index::PinIndex<'a>) on scope, checks content, returns no_value;
+    86 since 17 list AskIndex(search_index::AskIndex<'a>) on scope, checks content, returns value;
+    87 since 17 write PinIndex(search_index::PinIndex<'a>) on scope, checks content, returns no_value;
 }
 
 /// Wire codes from the list above.

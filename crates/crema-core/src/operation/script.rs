@@ -46,7 +46,7 @@ pub enum Sender<'a> {
     Searcher {
         /// Whether it speaks RESP3.
         resp3: bool,
-        /// See [`super::index::IndexCall::allowed`].
+        /// See [`super::search_index::IndexCall::allowed`].
         #[serde(borrow)]
         allowed: List<'a>,
     },

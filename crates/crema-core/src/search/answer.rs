@@ -14,7 +14,7 @@ use crate::error::OpError;
 use crate::extras::script_catalog::Definitions;
 use crate::glob::glob_match;
 use crate::operation::failure::{Done, Failure};
-use crate::operation::index::IndexCall;
+use crate::operation::search_index::IndexCall;
 use crate::operation::work::Work;
 use crate::reply::Reply;
 use bytes::Bytes;

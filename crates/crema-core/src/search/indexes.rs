@@ -8,7 +8,7 @@ use crate::collection::Garbage;
 use crate::extras::Pin;
 use crate::extras::script_catalog::Definitions;
 use crate::ids::{Epoch, LogIndex};
-use crate::operation::index::AskIndex;
+use crate::operation::search_index::AskIndex;
 use crate::operation::state::View;
 use crate::slot::{SlotRange, slots_of};
 use crate::store::{Table, TableWriter};

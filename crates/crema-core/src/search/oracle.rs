@@ -10,7 +10,7 @@ use super::syntax::query::Query;
 use super::syntax::request::Request;
 use super::{reply, rows};
 use crate::operation::failure::Done;
-use crate::operation::index::IndexCall;
+use crate::operation::search_index::IndexCall;
 use crate::operation::work::Work;
 use crate::store::Table;
 use crate::syntax::OwnedArgs;

@@ -24,7 +24,7 @@ pub(crate) enum At {
     Now,
     /// Now, if the shard's documents are as they were at its stamp.
     Unchanged(Vec<Stamp>),
-    /// At the [`crate::operation::index::PinIndex`] with this id.
+    /// At the [`crate::operation::search_index::PinIndex`] with this id.
     Pin(u128),
 }
 

@@ -13,7 +13,7 @@ use super::score::Counts;
 use crate::error::OpError;
 use crate::log::codec::{OpsRef, encode_trusted};
 use crate::operation::Op;
-use crate::operation::index::{AskIndex, IndexCall, PinIndex};
+use crate::operation::search_index::{AskIndex, IndexCall, PinIndex};
 use crate::reply::Reply;
 use crate::slot::{SlotRange, slots_of};
 use bytes::Bytes;

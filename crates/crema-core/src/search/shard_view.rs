@@ -9,7 +9,7 @@ use crate::error::OpError;
 use crate::extras::script_catalog::Definitions;
 use crate::mutant::{Mutant, planted};
 use crate::operation::failure::Failure;
-use crate::operation::index::AskIndex;
+use crate::operation::search_index::AskIndex;
 use crate::operation::state::Budget;
 use crate::operation::work::Work;
 use crate::reply::Reply;

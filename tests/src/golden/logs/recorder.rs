@@ -246,6 +246,7 @@ impl Recorder {
                     let cursor = if let Wants::Page { cursor } = search.wants { cursor } else { 0 };
                     vec![Box::leak(search).step(cursor)]
                 }
+                Ok(Parsed::Index(call)) => vec![call.in_job().into()],
                 Ok(Parsed::ForNode) => panic!("{:?} has no operations", self.log.lines().last()),
                 Err(error) => panic!("{:?} never reaches a log: {error}", self.log.lines().last()),
             },
@@ -261,6 +262,9 @@ impl Recorder {
         match words[..] {
             ["!acquire", _, owner, most, ms] => Acquire { key, owner, most: number(most), for_ms: number(ms) }.into(),
             ["!cut", backup] => crema_core::operation::backup::Cut { backup: number(backup) }.into(),
+            ["!pin", name] => {
+                crema_core::operation::search_index::PinIndex { db: key.db, name: name.as_bytes(), id: 1 }.into()
+            }
             ["!release", _, owner] => Release { key, owner }.into(),
             ["!throttle", _, burst, us, take] => {
                 Throttle { key, burst: number(burst), interval_us: number(us), take: number(take) }.into()

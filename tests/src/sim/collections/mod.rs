@@ -8,6 +8,7 @@ mod documents;
 mod jobs;
 mod members;
 pub(super) mod request;
+pub(super) mod searches;
 mod spread;
 mod witness;
 
@@ -25,6 +26,7 @@ use jobs::{JobCommand, Jobs};
 use members::{MemberCommand, Members};
 pub(super) use request::send;
 use request::{Outcome, PATIENCE, key_of, outcome_of, send_script, send_split};
+use searches::{SearchCommand, Searches};
 use spread::{Spread, SpreadCommand};
 use std::collections::BTreeMap;
 use witness::{Witness, WitnessCommand};
@@ -59,6 +61,8 @@ enum Role {
     Waker,
     Witness,
     Author,
+    Librarian,
+    Searcher,
 }
 
 enum Command {
@@ -70,6 +74,7 @@ enum Command {
     Brief(BriefCommand),
     Witness(WitnessCommand),
     Document(DocumentCommand),
+    Search(SearchCommand),
     Sleep,
     Wake,
 }
@@ -104,6 +109,7 @@ pub struct Collections {
     brief: Brief,
     witness: Witness,
     documents: Documents,
+    searches: Searches,
     /// Of the open commands.
     replies: BTreeMap<ConnId, Pending>,
     /// The open reads at the end, by their connection.
@@ -151,6 +157,7 @@ impl Collections {
             brief: Brief::default(),
             witness: Witness::new(has_lifetimes),
             documents: Documents::default(),
+            searches: Searches::default(),
             replies: BTreeMap::new(),
             last_reads: BTreeMap::new(),
             outcomes: [0; 3],
@@ -164,10 +171,13 @@ impl Collections {
         }
     }
 
-    /// Adds the clients of JSON documents, if commands may use several shards.
+    /// Adds the clients of JSON documents and of searches, if commands may use several shards.
     pub fn add_authors(&mut self, world: &mut World) {
         if self.is_cross_shard {
             (0..2).for_each(|_| self.add(world, Role::Author));
+        }
+        if self.is_cross_shard && self.limits.keeps_keys() {
+            [Role::Librarian, Role::Searcher].into_iter().for_each(|role| self.add(world, role));
         }
     }
 
@@ -203,6 +213,15 @@ impl Collections {
                 Role::Expirer => self.brief.begin(&mut self.rng, world.now()),
                 Role::Witness => self.witness.next(&mut self.rng, world.now()),
                 Role::Author => self.documents.next(&mut self.rng),
+                Role::Librarian | Role::Searcher => {
+                    let next = if client.role == Role::Searcher {
+                        self.searches.search(&mut self.rng)
+                    } else {
+                        Some(self.searches.step(&mut self.rng))
+                    };
+                    let Some((line, command)) = next else { return };
+                    (line, Command::Search(command))
+                }
                 Role::Sleeper => ("blpop alarm bell clock 0".to_owned(), Command::Sleep),
                 Role::Waker => ("lpush alarm 1".to_owned(), Command::Wake),
             };
@@ -248,6 +267,7 @@ impl Collections {
             Some(Command::Document(command)) => {
                 self.documents.ended(command, outcome).map_or_else(unless_evicted, |()| Ok(None))
             }
+            Some(Command::Search(command)) => self.searches.ended(command, outcome).map(|()| None),
             Some(Command::Sleep | Command::Wake) => Ok(None),
         };
         match outcome {
@@ -351,7 +371,8 @@ impl Command {
 
     /// Whether one shard executes it at once.
     fn is_atomic(&self) -> bool {
-        !self.blocks() && !matches!(self, Command::Spread(_) | Command::Witness(_))
+        !self.blocks()
+            && !matches!(self, Command::Spread(_) | Command::Witness(_) | Command::Search(SearchCommand::Step))
     }
 }
 

@@ -20,7 +20,7 @@ const SCRIPT: &str = "local replies = {} for i, line in ipairs(ARGV) do local wo
 
 /// How a command has ended.
 #[derive(Debug)]
-pub(super) enum Outcome {
+pub(in crate::sim) enum Outcome {
     /// The strings and numbers of the reply, without errors of single commands.
     Replied(Vec<String>),
     NotApplied,
@@ -123,19 +123,23 @@ pub(in crate::sim) fn bytes_of(mut reply: Pending, result: &ClientResult) -> Byt
 /// Fails for an error that no limit explains.
 pub(super) fn outcome_of(reply: Pending, result: &ClientResult, limits: &Limits) -> Result<Outcome, String> {
     let out = bytes_of(reply, result);
-    let word = |item| match item {
-        Item::Int(n) => Some(n.to_string()),
-        Item::Bulk(text) => Some(String::from_utf8_lossy(text).into_owned()),
-        _ => None,
-    };
     match read::first(&out) {
         Some(Item::Error(_)) if !is_explained(result, limits) => Err(format!("{out:?}")),
         Some(Item::Error(text)) if text.starts_with(b"UNKNOWN") || *result == ClientResult::Unknown => {
             Ok(Outcome::Unknown)
         }
         Some(Item::Error(_)) => Ok(Outcome::NotApplied),
-        _ => Ok(Outcome::Replied(read::items(&out).filter_map(word).collect())),
+        _ => Ok(Outcome::Replied(texts_of(&out))),
     }
+}
+
+pub(in crate::sim) fn texts_of(reply: &[u8]) -> Vec<String> {
+    let word = |item| match item {
+        Item::Int(n) => Some(n.to_string()),
+        Item::Bulk(text) => Some(String::from_utf8_lossy(text).into_owned()),
+        _ => None,
+    };
+    read::items(reply).filter_map(word).collect()
 }
 
 fn is_explained(result: &ClientResult, limits: &Limits) -> bool {

@@ -40,6 +40,7 @@ mod requests;
 mod restores;
 mod runs;
 mod scripts;
+mod searches;
 mod settings;
 mod sleep;
 mod snapshot_transfers;

@@ -6,7 +6,7 @@ use crate::glob::MAX_PATTERN_BYTES;
 use crate::ids::{Epoch, Seq, SessionId};
 use crate::key::KeyRef;
 use crate::limits::*;
-use crate::operation::index::{AskIndex, IndexCall, PinIndex};
+use crate::operation::search_index::{AskIndex, IndexCall, PinIndex};
 use crate::operation::{
     bits::*, change_feed::*, compare::*, dump::*, expiry::*, hyperloglog::*, inspect::*, keys::*, keyspace::*, lock::*,
     number::*, rename::*, script, string::*, watch,

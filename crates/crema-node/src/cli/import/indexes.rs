@@ -40,8 +40,7 @@ pub(super) fn of_server(server: &Server) -> io::Result<Vec<Index>> {
     let (client, mut all) = (&mut server.connect()?, Vec::new());
     // Redis has indexes only in database 0, but lists them in each.
     let info = client.call(&[b"INFO", b"server"])?.text().unwrap_or_default();
-    let has_databases =
-        ["valkey_version", "crema_version"].iter().any(|name| crate::import::client::field(&info, name).is_some());
+    let has_databases = crate::import::client::field(&info, "valkey_version").is_some();
     for db in 0..if has_databases { crema_core::limits::DATABASES } else { 1 } {
         if db > 0 && client.call(&[b"SELECT", db.to_string().as_bytes()])?.checked().is_err() {
             break;

@@ -268,7 +268,7 @@ fn transactions_end_as_in_redis() {
     assert_eq!(all(&["multi", "reset", "exec"]), "+OK\r\n+RESET\r\n-ERR EXEC without MULTI\r\n");
     assert_eq!(
         all(&["multi", "hello 3", "client getname", "exec", "client getname"])
-            .split("*2\r\n")
+            .splitn(2, "*2\r\n")
             .map(|half| half.contains("%7\r\n") && half.ends_with("_\r\n_\r\n"))
             .collect::<Vec<_>>(),
         [false, true]

@@ -1,0 +1,257 @@
+//! Known replies, and the index against the oracle.
+
+use super::*;
+use crema_core::resp::read::{Item, items};
+use crema_shard::sim::rng::Rng;
+
+const REPLIES: &str = include_str!("replies.txt");
+const WORDS: [&str; 10] = ["run", "running", "runs", "the", "tea", "teas", "green", "greenery", "Äpfel", "a\\-b"];
+
+/// All strings and numbers, without their nesting.
+fn text(reply: &[u8]) -> String {
+    let word = |item| match item {
+        Item::Int(number) => Some(number.to_string()),
+        Item::Bulk(text) | Item::Simple(text) | Item::Error(text) => Some(String::from_utf8_lossy(text).into_owned()),
+        _ => None,
+    };
+    Vec::from_iter(items(reply).filter_map(word)).join(" ")
+}
+
+fn examples() -> impl Iterator<Item = (Vec<&'static [u8]>, &'static str)> {
+    REPLIES.lines().filter_map(|line| line.split_once(" -> ")).map(|(command, reply)| {
+        let parts = command
+            .split('`')
+            .enumerate()
+            .flat_map(|(i, part)| if i % 2 == 1 { vec![part] } else { part.split_whitespace().collect() });
+        (parts.map(str::as_bytes).collect(), reply)
+    })
+}
+
+impl Shards {
+    fn split(&mut self, at: Slot) {
+        if let Some(shard) = self.all.iter().position(|(machine, _)| machine.table().range().can_split_at(at)) {
+            let right = self.all[shard].0.split_off(at);
+            self.all.insert(shard + 1, with_session(right, self.now));
+        }
+    }
+
+    fn merge(&mut self, right: usize) {
+        let (machine, _) = self.all.remove(right);
+        self.all[right - 1].0.take_over(machine, ShardId(1));
+    }
+}
+
+#[test]
+fn commands_have_their_replies() {
+    let (mut shards, mut wrong) = (Shards::default(), Vec::new());
+    for (command, expected) in examples() {
+        let reply = text(&shards.run(&command));
+        if !expected.strip_suffix('…').map_or(reply == expected, |start| reply.starts_with(start)) {
+            wrong.push(format!("{} -> {reply}", command.join(&b' ').escape_ascii()));
+        }
+    }
+    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+}
+
+#[test]
+fn fuzzed_searches_equal_the_oracle() {
+    let (searches, others): (Vec<_>, Vec<_>) = examples()
+        .map(|(command, _)| command)
+        .take_while(|words| words[0] != b"flushall")
+        .partition(|words| matches!(words[0], b"ft.search" | b"ft.aggregate"));
+    let all = searches.concat();
+    crate::fuzz::engine::run(20, move |case| {
+        let mut shards = Shards::default();
+        others.iter().for_each(|command| _ = shards.run(command));
+        for _ in 0..60 {
+            let valid = if case.one_in(10) { &others[0] } else { case.pick(&searches) };
+            let at = if case.one_in(2) { 2 } else { 2 + case.below(valid.len() - 2) };
+            let input = case.mutate(valid[at], &all);
+            case.read(&input, |word| {
+                let command = [&valid[..at], &[word], &valid[at + 1..]].concat();
+                if command[0] == b"ft.create" {
+                    return search::objection(OwnedArgs::new(command[2..].iter().copied())).is_none().then_some(());
+                }
+                let reply = shards.run(&command);
+                assert_eq!(reply, shards.scan(&command));
+                (reply[0] != b'-').then_some(())
+            });
+        }
+    });
+}
+
+/// Three floats of printable bytes.
+fn vector(rng: &mut Rng) -> String {
+    (0..3).map(|_| format!("AA{}{}", char::from(rng.range(48, 122) as u8), rng.pick(&['>', '?']))).collect()
+}
+
+fn write(rng: &mut Rng, keys: u64) -> String {
+    let (key, field) = (format!("d{}", rng.below(keys)), *rng.pick(&["a", "b", "tag", "n", "at", "v"]));
+    let [a, b] = [8, 3].map(|most| Vec::from_iter((0..=rng.below(most)).map(|_| *rng.pick(&WORDS))).join(","));
+    match rng.below(24) {
+        0..=2 => format!("del {key}"),
+        3 => format!("set {key} text"),
+        4 => format!("hset {key} n wrong"),
+        5 | 6 => format!("hdel {key} {field}"),
+        7 => format!("pexpire {key} {}", rng.range(1, 300)),
+        8 | 9 => format!("hpexpire {key} {} fields 1 {field}", rng.range(1, 300)),
+        10 => format!("hset {key} large {}", "x".repeat(3_000)),
+        _ => format!("hset {key} a {a} b {b} tag {b} n {} at 1,{} v {}", rng.below(2_000), rng.below(9), vector(rng)),
+    }
+}
+
+fn condition(rng: &mut Rng, depth: u32) -> String {
+    let (word, number) = (*rng.pick(&WORDS), rng.below(2_000));
+    match rng.below(if depth == 0 { 10 } else { 20 }) {
+        0 => word.to_owned(),
+        1 => format!("@b:{word}"),
+        2 => rng.pick(&["gr*", "*ing", "*ree*", "*", "ismissing(@n)"]).to_string(),
+        3 => format!("\"{word}\t{}\"", rng.pick(&WORDS)),
+        4 => format!("@tag:{{{word}|te*}}"),
+        5 => format!("@n:[({number}\t+inf]"),
+        6 => format!("@n:[{number}\t{}]", number + 5),
+        7 => format!("@at:[1\t3\t{}\tkm]", 1 + number / 4),
+        8 => "@v:[VECTOR_RANGE\t0.05\t$v]".to_owned(),
+        9 => format!("~{word}"),
+        10 | 11 => format!("-{}", condition(rng, depth - 1)),
+        kind => format!(
+            "({}{}{})",
+            condition(rng, depth - 1),
+            if kind < 15 { "|" } else { "\t" },
+            condition(rng, depth - 1)
+        ),
+    }
+}
+
+fn query(rng: &mut Rng) -> String {
+    let nearest = if rng.permille(300) { format!("=>[KNN\t{}\t@v\t$v]", rng.below(12)) } else { String::new() };
+    let (verb, options) = *rng.pick(&[
+        ("search", "withscores return 2 a n limit 2 20"),
+        ("search", "sortby n desc nocontent"),
+        ("aggregate", "addscores groupby 1 @tag reduce sum 1 @__score reduce count 0"),
+    ]);
+    format!("ft.{verb} i {}{nearest} {options} params 2 v {} dialect 2", condition(rng, 3), vector(rng))
+}
+
+#[test]
+fn an_index_equals_the_oracle_through_writes_expiry_transactions_splits_and_merges() {
+    for (seed, keys, metric) in [(1, 30, "l2"), (2, 120, "cosine"), (3, 600, "ip")] {
+        let (rng, mut shards, mut model, mut found) = (&mut Rng::new(seed), Shards::default(), Shards::default(), 0);
+        let create = format!(
+            "ft.create i prefix 1 d schema a text b text weight 2.5 nostem tag tag n numeric indexmissing at geo \
+             v vector flat 6 type float32 dim 3 distance_metric {metric}"
+        );
+        [&mut shards, &mut model].into_iter().for_each(|both| _ = both.run(&words(&create)));
+        let mut upkeeps = Vec::new();
+        for step in 0..150 {
+            (shards.now, model.now) = (LogTime(shards.now.0 + 20), LogTime(shards.now.0 + 20));
+            let mut lines = Vec::from_iter((0..rng.below(keys / 4)).map(|_| write(rng, keys)));
+            lines.iter().for_each(|line| _ = model.run(&words(line)));
+            let search = query(rng);
+            let (expected, is_atomic) = (model.scan(&words(&search)), shards.all.len() == 1 && rng.permille(400));
+            if is_atomic {
+                lines.insert(lines.len() / 2, query(rng));
+                let commands = Vec::from_iter(lines.iter().chain([&search]).map(|line| words(line)));
+                assert_eq!(shards.transaction(&commands), expected, "seed {seed}, step {step}: {search}");
+            } else {
+                lines.iter().for_each(|line| _ = shards.run(&words(line)));
+            }
+            // Each upkeep has begun before these writes.
+            upkeeps.drain(..).for_each(|upkeep: search::Upkeep| _ = upkeep.run().settle());
+            match rng.below(12) {
+                0 => shards.split(Slot(rng.below(SLOT_COUNT.into()) as u16)),
+                1 | 2 if shards.all.len() > 1 => shards.merge(1 + rng.below(shards.all.len() as u64 - 1) as usize),
+                9.. => {}
+                _ => upkeeps.extend(
+                    shards.all.iter().flat_map(|(machine, _)| machine.indexes.begin_upkeeps(machine.table(), false)),
+                ),
+            }
+            if rng.permille(700) {
+                assert_eq!(shards.run(&words(&search)), expected, "seed {seed}, step {step}: {search}");
+                assert!(expected[0] == b'*', "{search}: {expected:?}");
+                found += usize::from(expected.len() > 30);
+            }
+        }
+        assert!(found > 50, "only {found} searches have found something");
+    }
+}
+
+#[test]
+fn long_searches_keep_their_moments_whichever_ends_first() {
+    let (mut shards, search) = (Shards::default(), OwnedArgs::new(words("ft.search i @n:[0\t99]")));
+    let Parsed::Index(call) = shards.parse(&search) else { unreachable!() };
+    let Next::Ask(ops, _) = Rounds::new(Rounds::request(call), (1, 1), true).take(Vec::new()) else { unreachable!() };
+    (0..4).for_each(|key| _ = shards.run(&words(&format!("hset d{key} n 0 large {}", "x".repeat(key * 1_000)))));
+    shards.run(&words("ft.create i schema n numeric"));
+    let machine = &shards.all[0].0;
+    let early = machine.long_read(&ops, (shards.now, LogVersion::NEWEST)).unwrap();
+    let built = machine.indexes.begin_upkeeps(machine.table(), true).next().unwrap().run();
+    shards.run(&words("hset d3 n 100"));
+    assert!(early.awaits_build());
+    built.settle();
+    assert!(!early.awaits_build());
+    assert_eq!(early.run(usize::MAX, usize::MAX), ReadResult::Reply(Reply::Nil));
+    let (rng, mut open) = (&mut Rng::new(1), Vec::new());
+    for step in 0..99 {
+        let read = shards.all[0].0.long_read(&ops, (shards.now, LogVersion::NEWEST)).unwrap();
+        open.push((read, shards.scan(&Vec::from_iter(call.command.iter()))));
+        shards.run(&words(&if step % 5 == 0 {
+            format!("del d{}", rng.below(2))
+        } else {
+            format!("hset d{} n {step}", rng.below(6))
+        }));
+        if open.len() > 8 {
+            let (read, expected) = open.swap_remove(rng.below(9) as usize);
+            let ReadResult::Reply(part) = read.run(usize::MAX, usize::MAX) else { panic!("no reply") };
+            assert_eq!(resp(&unite(call, &[part])), expected);
+        }
+    }
+}
+
+#[test]
+fn sketches_find_neighbours_far_from_the_origin_and_the_memory_returns() {
+    let (rng, mut shards) = (&mut Rng::new(1), Shards::default());
+    let centres = Vec::from_iter((0..50).map(|_| [(); 256].map(|()| 5_000 + rng.below(100))));
+    let mut near =
+        |i: usize| Vec::from_iter(centres[i % 50].into_iter().flat_map(|x| ((x + rng.below(60)) as f32).to_le_bytes()));
+    shards.run(&words("ft.create i schema v vector hnsw 6 type float32 dim 256 distance_metric l2"));
+    (0..6_500).for_each(|i| _ = shards.run(&[b"hset", i.to_string().as_bytes(), b"v", &near(i)]));
+    let bytes = shards.settle();
+    assert!((6_500 * 288..6_500 * 420).contains(&bytes), "{bytes}");
+    for i in 0..3 {
+        let probe = near(i);
+        let search = [&words("ft.search i *=>[KNN\t10\t@v\t$v] nocontent params 2 v")[..], &[&probe[..]]].concat();
+        assert_eq!(shards.run(&search), shards.scan(&search));
+    }
+    (0..6_500).for_each(|i| _ = shards.run(&words(&format!("del {i}"))));
+    assert_eq!(shards.settle(), 0);
+}
+
+#[test]
+fn deep_queries_and_expressions_are_refused() {
+    let mut shards = Shards::default();
+    shards.run(&words("ft.create i schema a text"));
+    for (command, part) in [
+        ("search i", "("),
+        ("search i", "-"),
+        ("search i", "@a:"),
+        ("aggregate i * filter", "("),
+        ("aggregate i * filter", "1^"),
+    ] {
+        let reply = text(&shards.run(&words(&format!("ft.{command} {}", part.repeat(100_000)))));
+        assert!(reply.contains("128 levels"), "{reply}");
+    }
+}
+
+#[test]
+fn dropping_an_index_deletes_the_same_keys_before_and_after_its_build() {
+    for is_built in [false, true] {
+        let mut shards = Shards::default();
+        for line in ["hset d1 n 1", "hset d2 n wrong", "hset e n 1", "ft.create i prefix 1 d schema n numeric"] {
+            shards.run(&words(line));
+        }
+        assert!(!is_built || shards.settle() > 0);
+        assert_eq!(shards.run(&words("ft.dropindex i dd")), "+OK\r\n");
+        assert_eq!(["d1", "d2", "e"].map(|key| text(&shards.run(&words(&format!("hlen {key}"))))), ["0", "1", "1"]);
+    }
+}
