@@ -2,8 +2,8 @@
 
 use crate::findings::Findings;
 use crate::{
-    cache, failover, flood, import, json, large, long, memory, peers, queues, remote, scale, shards, soak, split,
-    stages, switch, threads, wide, work,
+    cache, failover, flood, import, json, large, long, memory, peers, queues, remote, scale, search, shards, soak,
+    split, stages, switch, threads, wide, work,
 };
 use crema_tests::process::Result;
 
@@ -35,6 +35,8 @@ pub(crate) enum Bench {
     Work(work::Args),
     /// Rates and memory of JSON documents.
     Json(json::Args),
+    /// Times, recall and cost of search indexes.
+    Search(search::Args),
     /// Scripts, transactions and commands over several shards, next to database 1 and Redis.
     Wide(wide::Args),
     /// How long requests wait while shards split and merge.
@@ -69,6 +71,7 @@ impl Bench {
             Bench::Import(args) => import::run(args),
             Bench::Work(args) => work::run(args),
             Bench::Json(args) => json::run(args),
+            Bench::Search(args) => search::run(args),
             Bench::Wide(args) => wide::run(args).map(nothing),
             Bench::Split(args) => split::run(args).map(nothing),
             Bench::Switch(args) => switch::run(args).map(nothing),

@@ -29,11 +29,16 @@ fn order() -> String {
     format!(r#"{{"id":90210,"created":"2026-03-14T09:26:53Z","customer":{customer},"items":[{items}],"views":0}}"#)
 }
 
-struct Load(Vec<Client>);
+pub(crate) struct Load(Vec<Client>);
 
 impl Load {
+    pub(crate) fn connect(cluster: &Cluster) -> Result<Load> {
+        let connect = |_| Client::connect(cluster.addr(1, Use::Redis), Duration::from_secs(60)).context("connecting");
+        (0..CONNECTIONS).map(connect).collect::<Result<_>>().map(Load)
+    }
+
     /// Commands per second. A `#` in the key becomes the number of the command.
-    fn rate(&mut self, command: &str, count: usize, in_flight: usize) -> Result<f64> {
+    pub(crate) fn rate(&mut self, command: &str, count: usize, in_flight: usize) -> Result<f64> {
         let words = Vec::from_iter(command.split(' '));
         let mut batches = vec![Vec::new(); count / in_flight];
         for number in 0..count {
@@ -66,8 +71,7 @@ impl Load {
 
 pub(crate) fn run(args: &Args) -> Result<Findings> {
     let cluster = Cluster::ready_keeping(Keeps::Memory, 3, 1, &[])?;
-    let connect = |_| Client::connect(cluster.addr(1, Use::Redis), Duration::from_secs(60)).context("connecting");
-    let (mut load, text) = (Load((0..CONNECTIONS).map(connect).collect::<Result<_>>()?), order());
+    let (mut load, text) = (Load::connect(&cluster)?, order());
     let (set, json_set) = (format!("SET s# {text}"), format!("JSON.SET j# $ {text}"));
     // The strings also fill the log, so that only the documents add memory.
     let before = load.rate(&set, KEYS, 16).and_then(|_| load.resident_bytes())?;

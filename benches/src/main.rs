@@ -29,6 +29,7 @@ mod remote;
 mod replies;
 mod report;
 mod scale;
+mod search;
 mod servers;
 mod shards;
 mod soak;
