@@ -10,17 +10,17 @@ use crate::plot::{Column, Panel};
 use crate::programs::crema_and_machine;
 use crate::queues::{QUEUE_KEYS, QUEUE_SCRIPT, load_script};
 use crate::servers::{Servers, busiest};
-use crate::stats::{median, megabytes, table, thousands};
+use crate::stats::{interval_of_median, median, megabytes, table, thousands};
 use crema_tests::process::ports::Use;
 use crema_tests::process::{Context, Failure, Result};
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::{Value, json};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 pub(crate) const NODES: u64 = 3;
-/// A load at one address for this time moves all leaders, and merges their shards.
+/// In this time, Crema moves its leaders and merges its shards to suit a load.
 const SETTLING: Duration = Duration::from_secs(20);
 const WARM_UP: Duration = Duration::from_millis(500);
 /// Leaders can move during a phase. Then cluster clients get redirects, and NATS may lose requests. The phase is
@@ -81,9 +81,11 @@ pub(crate) enum Phase {
     SetAtRate(u32),
 }
 
-struct Sample {
-    measured: Measured,
-    cpu_us: f64,
+/// One round.
+#[derive(Clone)]
+pub(crate) struct Sample {
+    pub measured: Measured,
+    pub cpu_us: f64,
     busiest_us: f64,
     busiest_node_us: f64,
     rss_bytes: u64,
@@ -102,15 +104,35 @@ pub(crate) struct Outcome {
     pub busiest_node_us: f64,
     /// Resident memory of all servers.
     pub rss_bytes: u64,
-    /// Medians of the ratios of each round.
+
     pub against_reference: Option<Ratios>,
-    rounds: Vec<f64>,
+    pub rounds: Vec<Sample>,
 }
 
 #[derive(Clone, Copy)]
 pub(crate) struct Ratios {
-    pub per_second: f64,
-    pub cpu: f64,
+    pub per_second: Ratio,
+    pub cpu: Ratio,
+}
+
+/// The median of the ratios of each round, and its [range](interval_of_median).
+#[derive(Clone, Copy)]
+pub(crate) struct Ratio {
+    pub median: f64,
+    pub range: [f64; 2],
+}
+
+impl Ratio {
+    pub(crate) fn of(own: &[Sample], other: &[Sample], pick: fn(&Sample) -> f64) -> Ratio {
+        let ratios = Vec::from_iter(own.iter().zip(other).map(|(own, other)| pick(own) / pick(other)));
+        Ratio { range: interval_of_median(&ratios), median: median(ratios) }
+    }
+}
+
+impl std::fmt::Display for Ratio {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{:.2} ({:.2}–{:.2})", self.median, self.range[0], self.range[1])
+    }
 }
 
 impl Load {
@@ -233,12 +255,17 @@ pub(crate) fn fill(load: &Load, servers: &[Servers], ways: &[Way], bar: &Progres
     let runtime = tokio::runtime::Runtime::new().context("starting the client runtime")?;
     bar.inc_length(servers.len() as u64);
     bar.inc(1);
+    // So few groups are awake at a time. The heartbeats of thousands need more than two cores.
+    let mut by_slot = Vec::from_iter(0..load.keys);
+    by_slot.sort_by_cached_key(|key| crema_core::slot_of(0, load::key_name(*key).as_bytes()));
     for (i, own) in servers.iter().enumerate() {
         let Some(way) = ways.iter().find(|way| way.servers == i) else { continue };
         bar.set_message(format!("filling {}", way.name));
         let targets = match own {
             // Clients that fill do not look for leaders.
-            Servers::Crema(dev) => any_node(dev),
+            Servers::Crema(dev) => {
+                any_node(dev).into_iter().map(|node| Target { keys: Some(by_slot[..].into()), ..node }).collect()
+            }
             Servers::Others { .. } => way.targets(own, load.keys)?,
         };
         let plan = load.plan(targets, 16, Duration::ZERO);
@@ -247,11 +274,28 @@ pub(crate) fn fill(load: &Load, servers: &[Servers], ways: &[Way], bar: &Progres
             wrong => Err(Failure::new(format!("{wrong} keys could not be set"))),
         })
         .context(format!("filling {}", way.name))?;
-        if let Clients::OneAddress = way.clients {
-            let plan = load.plan(way.targets(own, load.keys)?, 1, SETTLING);
-            runtime.block_on(load::run(&plan, Operation::Set)).context(format!("settling {}", way.name))?;
-        }
+
         bar.inc(1);
+    }
+    Ok(())
+}
+
+/// Gives the servers of these ways the same long warm-up: single writes, and then pipelines.
+pub(crate) fn settle<'a>(
+    load: &Load,
+    servers: &[Servers],
+    ways: impl Iterator<Item = &'a Way>,
+    bar: &ProgressBar,
+) -> Result<()> {
+    let runtime = tokio::runtime::Runtime::new().context("starting the client runtime")?;
+    let mut settled = BTreeSet::new();
+    for way in ways.filter(|way| settled.insert(way.servers)) {
+        let step = format!("warming up {}", way.name);
+        bar.set_message(step.clone());
+        for pipeline in [1, 16] {
+            let plan = load.plan(way.targets(&servers[way.servers], load.keys)?, pipeline, SETTLING);
+            runtime.block_on(load::run(&plan, Operation::Set)).context(&step)?;
+        }
     }
     Ok(())
 }
@@ -331,9 +375,7 @@ fn measure(
 
 fn summarize(own: &[Sample], reference: Option<&[Sample]>) -> Outcome {
     let of = |pick: fn(&Sample) -> f64| median(own.iter().map(pick));
-    let against = |other: &[Sample], pick: fn(&Sample) -> f64| {
-        median(own.iter().zip(other).map(|(own, other)| pick(own) / pick(other)))
-    };
+
     Outcome {
         per_second: of(|s| s.measured.per_second),
         p50_ms: of(|s| s.measured.p50_ms),
@@ -343,10 +385,10 @@ fn summarize(own: &[Sample], reference: Option<&[Sample]>) -> Outcome {
         busiest_node_us: of(|s| s.busiest_node_us),
         rss_bytes: of(|s| s.rss_bytes as f64) as u64,
         against_reference: reference.map(|other| Ratios {
-            per_second: against(other, |s| s.measured.per_second),
-            cpu: against(other, |s| s.cpu_us),
+            per_second: Ratio::of(own, other, |s| s.measured.per_second),
+            cpu: Ratio::of(own, other, |s| s.cpu_us),
         }),
-        rounds: own.iter().map(|s| s.measured.per_second).collect(),
+        rounds: own.to_vec(),
     }
 }
 
@@ -354,8 +396,8 @@ fn summarize(own: &[Sample], reference: Option<&[Sample]>) -> Outcome {
 pub(crate) fn phase_table(phase: Phase, ways: &[Way], outcomes: &BTreeMap<(Phase, usize), Outcome>) -> String {
     let row = |(i, way): (usize, &Way)| {
         let own = &outcomes[&(phase, i)];
-        let ratio = |pick: fn(Ratios) -> f64| {
-            own.against_reference.map_or("–".to_owned(), |ratios| format!("{:.2}", pick(ratios)))
+        let ratio = |pick: fn(Ratios) -> Ratio| {
+            own.against_reference.map_or("–".to_owned(), |ratios| pick(ratios).to_string())
         };
         vec![
             way.name.clone(),
@@ -416,9 +458,10 @@ impl Outcome {
             "system": way.name, "op": phase.operation(), "mode": phase.mode(), "ops_per_s": self.per_second,
             "p50_us": self.p50_ms * 1e3, "p99_us": self.p99_ms * 1e3, "rss_bytes": self.rss_bytes,
             "server_cpu_us": self.cpu_us, "reference": way.reference,
-            "ops_ratio": self.against_reference.map(|ratios| ratios.per_second),
-            "server_cpu_ratio": self.against_reference.map(|ratios| ratios.cpu),
-            "rounds": self.rounds,
+            "ops_ratio": self.against_reference.map(|ratios| ratios.per_second.median),
+            "ops_ratio_range": self.against_reference.map(|ratios| ratios.per_second.range),
+            "server_cpu_ratio": self.against_reference.map(|ratios| ratios.cpu.median),
+            "rounds": Vec::from_iter(self.rounds.iter().map(|round| round.measured.per_second)),
         });
         if let (Value::Object(row), Value::Object(more)) = (&mut row, more) {
             row.extend(more);

@@ -33,7 +33,7 @@ pub(crate) enum Operation {
 #[derive(Clone, Debug)]
 pub(crate) struct Target {
     pub addr: SocketAddr,
-    /// `None`: all keys of the plan. [`Operation::Fill`] always uses all.
+    /// `None`: all keys of the plan. [`Operation::Fill`] always uses all, in this order if they are all here.
     pub keys: Option<Arc<[u32]>>,
     pub protocol: Protocol,
     /// The Redis database.
@@ -153,7 +153,8 @@ async fn client(
     let (own, protocol) = (target.keys.clone(), target.protocol);
     // The clients begin one after another.
     let mut due = interval.map(|interval| start + interval.mul_f64(f64::from(number) / f64::from(plan.clients)));
-    let mut fill = (number..plan.keys).step_by(plan.clients as usize);
+    let order = own.as_ref().filter(|keys| keys.len() == plan.keys as usize);
+    let mut fill = (number..plan.keys).step_by(plan.clients as usize).map(|i| order.map_or(i, |keys| keys[i as usize]));
     // Differs from that of earlier connections, which may still have replies under way.
     let inbox = stream.local_addr()?.port();
     let (mut requests, mut replies) = (protocol.greeting(inbox), Vec::with_capacity(64 * 1024));

@@ -1,6 +1,6 @@
 //! Crema next to what its users would use instead, on their own machine.
 
-use crate::compare::{self, Clients, Load, NODES, Outcome, Output, Phase, Way};
+use crate::compare::{self, Clients, Load, NODES, Outcome, Output, Phase, Ratio, Sample, Way};
 use crate::dev::Dev;
 use crate::findings::{Findings, Table, bold_if};
 use crate::load::Target;
@@ -8,6 +8,7 @@ use crate::plot;
 use crate::programs::{installed, version_of};
 use crate::protocol::{BUCKET, Protocol};
 use crate::servers::Servers;
+use crate::stats::median;
 use crema_tests::process::cluster::AUTO_SHARDS;
 use crema_tests::process::ports::{self, Use};
 use crema_tests::process::resp::{Client, Value};
@@ -86,6 +87,7 @@ pub(crate) fn run(args: &Args) -> Result<Findings> {
     phases.push(Phase::SetAtRate(args.rate));
     phases.retain(|phase| !args.disk || matches!(phase, Phase::Set(_)));
     compare::fill(&args.load, &servers, &ways, &bar)?;
+    compare::settle(&args.load, &servers, ways.iter(), &bar)?;
     let outcomes = compare::run(&args.load, &servers, &ways, &phases, &bar)?;
     bar.finish_and_clear();
 
@@ -101,33 +103,53 @@ pub(crate) fn run(args: &Args) -> Result<Findings> {
     let results = json!({ "conditions": conditions, "results": rows });
     let panels = compare::panels(&phases, &ways, &outcomes);
     args.output.write("peers", &results, |path| plot::save(path, &panels, &conditions))?;
-    Ok(Findings::of(one_address(&phases, &ways, &outcomes)))
+    Ok(Findings::of(tables(&phases, &ways, &outcomes).into_iter().flatten()))
 }
 
-/// Crema beside the other systems. The ratios are those of Crema at one address. `None` unless both were measured.
-fn one_address(phases: &[Phase], ways: &[Way], outcomes: &BTreeMap<(Phase, usize), Outcome>) -> Option<Table> {
-    let crema = ways.iter().position(|way| way.ours && matches!(way.clients, Clients::OneAddress))?;
-    let others = ways.iter().position(|way| matches!(way.clients, Clients::Of(_)))?..ways.len();
-    let names = ways[crema..].iter().map(|way| way.name.replace("2 replicas, ", ""));
-    let mut table = Table::new("Commands per second, or the named unit", names);
-    for &phase in phases {
-        let mut row = |name: String, pick: fn(&Outcome) -> f64, loses: fn(&f64, &f64) -> bool| {
-            let own = pick(&outcomes[&(phase, crema)]);
-            let cell =
-                |other: f64| bold_if(loses(&own, &other), format!("{} ({:.2})", plot::short(other), own / other));
-            let cells = others.clone().map(|i| cell(pick(&outcomes[&(phase, i)])));
-            let ours = (crema..others.start).map(|i| plot::short(pick(&outcomes[&(phase, i)])));
-            table.push(name, ours.chain(cells));
-        };
-        if let Phase::SetAtRate(_) = phase {
-            row(format!("{}: p50, ms", phase.heading()), |own| own.p50_ms, f64::gt);
-            row("The same: p99, ms".to_owned(), |own| own.p99_ms, f64::gt);
-            row("The same: processor time, µs".to_owned(), |own| own.cpu_us, f64::gt);
-        } else {
-            row(phase.heading(), |own| own.per_second, f64::lt);
+/// A row of the tables.
+struct Row {
+    name: String,
+    phase: Phase,
+    pick: fn(&Sample) -> f64,
+}
+
+impl Row {
+    fn of(phase: Phase) -> Vec<Row> {
+        let row = |name: &str, pick: fn(&Sample) -> f64| Row { name: name.to_owned(), phase, pick };
+        match phase {
+            Phase::SetAtRate(_) => vec![
+                row(&format!("{}: p50, ms", phase.heading()), |round| round.measured.p50_ms),
+                row("The same: p99, ms", |round| round.measured.p99_ms),
+                row("The same: processor time, µs", |round| round.cpu_us),
+            ],
+            _ => vec![row(&phase.heading(), |round| round.measured.per_second)],
         }
     }
-    Some(table)
+
+    fn is_lost(&self, ratio: Ratio) -> bool {
+        if let Phase::SetAtRate(_) = self.phase { ratio.median > 1.0 } else { ratio.median < 1.0 }
+    }
+}
+
+/// The ratios of Crema to the other systems, and the figures of all. `None` unless both were measured.
+fn tables(phases: &[Phase], ways: &[Way], outcomes: &BTreeMap<(Phase, usize), Outcome>) -> Option<[Table; 2]> {
+    let one_address = ways.iter().position(|way| way.ours && matches!(way.clients, Clients::OneAddress))?;
+    let others = ways.iter().position(|way| matches!(way.clients, Clients::Of(_)))?..ways.len();
+    let name = |i: usize| ways[i].name.replace("2 replicas, ", "");
+    let mut pairs = Vec::from_iter(others.map(|other| (name(other), one_address, other)));
+    let any_node = ways.iter().position(|way| way.ours && matches!(way.clients, Clients::AnyNode))?;
+    let reference = ways.iter().position(|way| way.name == REFERENCE);
+    pairs.extend(reference.map(|other| (format!("*Any node* ÷ {}", name(other)), any_node, other)));
+
+    let mut ratios = Table::new("Crema at one address ÷", pairs.iter().map(|(name, ..)| name));
+    let mut figures = Table::new("Commands per second, or the named unit", (one_address..ways.len()).map(name));
+    for row in phases.iter().copied().flat_map(Row::of) {
+        let rounds = |i: usize| &outcomes[&(row.phase, i)].rounds;
+        let all = pairs.iter().map(|&(_, own, other)| Ratio::of(rounds(own), rounds(other), row.pick));
+        ratios.push(&row.name, all.map(|ratio| bold_if(row.is_lost(ratio), ratio.to_string())));
+        figures.push(&row.name, (one_address..ways.len()).map(|i| plot::short(median(rounds(i).iter().map(row.pick)))));
+    }
+    Some([ratios, figures])
 }
 
 fn start(args: &Args, bar: &ProgressBar) -> Result<(Vec<Servers>, Vec<Way>)> {

@@ -21,7 +21,9 @@ pub(crate) fn required(name: &str, program: &str) -> Result<PathBuf> {
     }
 }
 
-/// The version and commit that the measured `crema` reports, and the processor.
+/// The version and commit that the measured `crema` reports, its build, and the processor.
+///
+/// `CREMA_BUILD` names the build of `CREMA_BIN`.
 pub(crate) fn crema_and_machine() -> Result<String> {
     let program = binary::crema()?.to_string_lossy();
     let version = first_line(&program, &["--version"])
@@ -32,7 +34,11 @@ pub(crate) fn crema_and_machine() -> Result<String> {
         .find_map(|line| line.strip_prefix("model name")?.split_once(": "))
         .map_or(std::env::consts::ARCH, |(_, m)| m);
     let cores = std::thread::available_parallelism().map_or(0, |n| n.get());
-    Ok(format!("{version} on {cores} cores of {model}"))
+    let build = match std::env::var_os("CREMA_BIN") {
+        Some(_) => std::env::var("CREMA_BUILD").unwrap_or_else(|_| "an unnamed build".to_owned()),
+        None => format!("profile {}", binary::profile()),
+    };
+    Ok(format!("{version}, {build}, on {cores} cores of {model}"))
 }
 
 /// Of those [`PEERS`] that are installed.

@@ -184,12 +184,18 @@ impl Series {
     }
 
     fn table(&self, phases: &[Phase]) -> Table {
-        let head = phases.iter().flat_map(|phase| [phase.heading(), "Node, µs".to_owned(), "Thread, µs".to_owned()]);
+        let head = phases
+            .iter()
+            .flat_map(|phase| [phase.heading(), "Ratio".to_owned(), "Node, µs".to_owned(), "Thread, µs".to_owned()]);
         let mut table = Table::new(&format!("{} nodes", self.nodes), head);
         for (i, way) in self.ways.iter().enumerate() {
             let outcomes = phases.iter().map(|phase| &self.outcomes[&(*phase, i)]);
-            let figures = outcomes.flat_map(|own| [own.per_second, own.busiest_node_us, own.busiest_us]);
-            table.push(way.name.clone(), figures.map(plot::short));
+            let figures = outcomes.flat_map(|own| {
+                let ratios = own.against_reference.filter(|_| way.reference.as_ref() != Some(&way.name));
+                let ratio = ratios.map(|ratios| ratios.per_second.to_string()).unwrap_or_default();
+                [plot::short(own.per_second), ratio, plot::short(own.busiest_node_us), plot::short(own.busiest_us)]
+            });
+            table.push(way.name.clone(), figures);
         }
         table
     }

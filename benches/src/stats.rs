@@ -11,6 +11,24 @@ pub(crate) fn median(values: impl IntoIterator<Item = f64>) -> f64 {
     }
 }
 
+/// The 95 % confidence interval of the median, by the sign test. With fewer than six values, it is less certain.
+pub(crate) fn interval_of_median(values: &[f64]) -> [f64; 2] {
+    let mut sorted = values.to_vec();
+    sorted.sort_by(f64::total_cmp);
+    let n = sorted.len();
+    // The probabilities that exactly and at most `dropped` values lie below the true median.
+    let mut exactly = 0.5_f64.powi(n as i32);
+    let (mut at_most, mut dropped) = (exactly, 0);
+    loop {
+        exactly *= (n - dropped) as f64 / (dropped + 1) as f64;
+        at_most += exactly;
+        if at_most > 0.025 {
+            return [sorted[dropped], sorted[n - 1 - dropped]];
+        }
+        dropped += 1;
+    }
+}
+
 /// In the unit `mb` of `--max-memory`.
 pub(crate) fn megabytes(bytes: u64) -> f64 {
     bytes as f64 / f64::from(1 << 20)
@@ -55,6 +73,13 @@ mod tests {
         assert_eq!(median([3.0, 1.0, 2.0]), 2.0);
         assert_eq!(median([4.0, 1.0, 3.0, 2.0]), 2.5);
         assert!(median([]).is_nan());
+    }
+
+    #[test]
+    fn the_interval_has_the_ranks_of_the_sign_test() {
+        for (n, ranks) in [(1, [1, 1]), (8, [1, 8]), (9, [2, 8]), (10, [2, 9]), (20, [6, 15]), (100, [40, 61])] {
+            assert_eq!(interval_of_median(&Vec::from_iter((1..=n).rev().map(f64::from))), ranks.map(f64::from));
+        }
     }
 
     #[test]

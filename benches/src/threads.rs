@@ -87,6 +87,9 @@ impl Systems {
     /// For each phase in their order, the outcome of each system.
     fn measure(&self, load: &Load, phases: &[Phase], bar: &ProgressBar) -> Result<Vec<Outcome>> {
         compare::fill(load, &self.servers, &self.ways, bar)?;
+        // The others have a fixed number of shards.
+        let adapting = self.ways.iter().filter(|way| matches!(way.clients, Clients::OneAddress));
+        compare::settle(load, &self.servers, adapting, bar)?;
         Ok(compare::run(load, &self.servers, &self.ways, phases, bar)?.into_values().collect())
     }
 }

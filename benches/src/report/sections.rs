@@ -30,7 +30,7 @@ enum Form {
 pub(super) const SECTIONS: [Section; 10] = [
     Section {
         name: "peers",
-        flags: "--only crema,redis,valkey --seconds 1 --rounds 3",
+        flags: "--only crema,redis,valkey --seconds 3 --rounds 10",
         quick_flags: "--only crema,redis,valkey --seconds 1 --rounds 1 --pipelines 16 --keys 10000",
         form: Form::Plot("Rate, processor time and latency"),
     },
