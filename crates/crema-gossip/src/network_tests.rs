@@ -374,6 +374,27 @@ async fn a_restarted_node_does_not_talk_to_itself() {
     assert_eq!(second.stats().conflicts, 0);
 }
 
+/// On Linux, all of them dial from 127.0.0.1.
+#[cfg(target_os = "linux")]
+#[tokio::test(start_paused = true)]
+async fn nodes_that_share_their_port_and_their_source_get_their_own_replies() {
+    pace_clock();
+    let targets = Arc::new(Mutex::new(BTreeSet::new()));
+    let noted = targets.clone();
+    let note = filter(move |to, _| {
+        noted.lock().unwrap().insert(to);
+        true
+    });
+    let a = start_with(config(1, &[]), note).await;
+    let beside = |node: u8| {
+        let bind = SocketAddr::from(([127, 0, 0, node], a.addr().port()));
+        start_with(GossipConfig { bind, advertise: bind, ..config(node.into(), &[a.addr()]) }, Hooks::default())
+    };
+    let (b, c) = (beside(2).await, beside(3).await);
+    all_see(&[&a, &b, &c], &[1, 2, 3]).await;
+    assert!(!targets.lock().unwrap().contains(&a.addr()));
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_key_rotation_under_traffic_makes_no_node_suspect() {
     pace_clock();

@@ -181,7 +181,7 @@ pub(crate) struct Wire {
     cluster: String,
     security: Security,
     pub(crate) traffic: Traffic,
-    /// By the address at which a peer accepts connections.
+    /// By the address at which a peer accepts connections. If that is in doubt, by the source of its connection.
     connections: Mutex<HashMap<SocketAddr, mpsc::Sender<Outgoing>>>,
     /// For accepted connections after their opening.
     places: Arc<Semaphore>,
@@ -510,8 +510,9 @@ impl Wire {
         } else {
             send_opening(&mut stream, &Answer::Welcome).await?;
             // Without certificates the address may be forged, to direct traffic at another host.
-            let ip = if self.security.is_on() { hello.addr.ip() } else { addr.ip() };
-            return Ok((stream, SocketAddr::new(ip, hello.addr.port())));
+            // The source then names the peer, with its port: several nodes can dial from one IP address.
+            let is_believed = self.security.is_on() || hello.addr.ip() == addr.ip().to_canonical();
+            return Ok((stream, if is_believed { hello.addr } else { addr }));
         };
         send_opening(&mut stream, &Answer::Refused(&refusal.to_string())).await?;
         Err(refusal)
