@@ -122,7 +122,10 @@ pub(crate) fn show_status(s: &StatusBody) -> String {
     let away = (!away.is_empty()).then(|| {
         let (nodes, them) = if away.len() == 1 { ("node", "it") } else { ("nodes", "them") };
         let nodes = format!("{nodes} {}", away.join(", "));
-        ("no answer", format!("{nodes}: start {them} again. The replicas there get what they missed"))
+        (
+            "no answer",
+            format!("{nodes}: start {them} again. With the same data, the replicas there get what they missed"),
+        )
     });
     let moving = (s.moving > 0).then(|| ("moving", format!("{}; see `crema shards --moves`", shards(s.moving))));
     let notice = s.notice.iter().map(|text| ("notice", plain(text)));

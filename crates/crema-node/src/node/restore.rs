@@ -62,7 +62,8 @@ pub(super) async fn restore_when_empty(node: ProgramListener, mut view_changed: 
         match turn {
             _ if !gate.holds(&view) || view.not_ready.is_some() || view.is_behind => {}
             Some(Turn::Lists(other)) => gate.report(format!(
-                "the restore waits until node {other} has listed its backups. If it will not return, remove it from the voters"
+                "the restore waits until node {other} has listed its backups: see its status. If it will not return, \
+                 remove it from the voters"
             )),
             Some(Turn::Restores(other)) => gate.report(format!("node {other} restores a backup")),
             // Others would take over as soon as this node pauses.

@@ -124,7 +124,9 @@ impl Bootstrap {
             return format!("bootstrap refused: {reason}");
         }
         if let Some(uuid) = self.config.uuid {
-            return format!("joining: waiting for a node that knows cluster {uuid}");
+            return format!(
+                "joining: waiting for a node that knows cluster {uuid}. If all nodes have lost their data, run `crema recover`"
+            );
         }
         if !self.is_member(self.config.node) {
             return "joining: waiting for a node that knows the cluster".into();
