@@ -68,3 +68,15 @@ pub(crate) fn vectorised<R>(run: impl FnOnce() -> R) -> R {
     #[cfg(not(feature = "search"))]
     run()
 }
+
+/// Begins to load these items into the processor's cache, and does not wait for them.
+#[inline(always)]
+pub(crate) fn prefetch<T>(_items: &[T]) {
+    #[cfg(feature = "search")]
+    {
+        const CACHE_LINE: usize = 64;
+        (0.._items.len())
+            .step_by(CACHE_LINE / size_of::<T>())
+            .for_each(|at| prefetch_index::prefetch_index(_items, at));
+    }
+}

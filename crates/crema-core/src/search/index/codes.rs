@@ -5,13 +5,15 @@
 
 use crate::search::syntax::definition::Space;
 use crate::search::syntax::query::Probe;
-use crate::search::vector::{Metric, dot, length, vectorised};
+use crate::search::vector::{Metric, dot, length, prefetch, vectorised};
 
 /// With fewer dimensions, a sketch says too little. With fewer vectors, their mean does.
 const LEAST_SKETCHED_DIMENSIONS: usize = 256;
 const LEAST_SKETCHED_VECTORS: usize = 1024;
 /// So many products of a code and a rounded probe fit into 32 bits.
 const SUMMED_AT_ONCE: usize = 512;
+/// A scan prefetches so many bytes ahead. The processor itself does not look beyond a page.
+const BYTES_AHEAD: usize = 3072;
 
 /// The position of a vector in its [`Codes`].
 pub(super) type Row = u16;
@@ -113,10 +115,14 @@ impl Codes {
         let [probe_step, probe_lost, probe_length] = [probe.step, probe.lost, probe.length].map(f64::from);
         // More than the sums of floats can be wrong, as a part of their terms.
         let noise = (self.space.dimensions / 16 + 64) as f64 * f64::from(f32::EPSILON);
+        let ahead = BYTES_AHEAD.div_ceil(self.space.dimensions);
         vectorised(
             #[inline(always)]
             || {
-                for &row in rows {
+                for (i, &row) in rows.iter().enumerate() {
+                    if let Some(&later) = rows.get(i + ahead) {
+                        prefetch(self.code(later.into()));
+                    }
                     let Rounding { step, lost, length } = self.roundings[usize::from(row)];
                     let (step, lost, length) = (f64::from(step), f64::from(lost), f64::from(length));
                     let rounded = product(code, self.code(row.into())) as f64 * probe_step * step;
@@ -191,13 +197,18 @@ impl Sketches {
         let (own, of_mean) =
             (Vec::from_iter(signs(&centred)), probe.space.metric.distance(&probe.vector, &self.mean) as f32);
         let gain = length(&centred) as f32 * if probe.space.metric == Metric::L2 { 2.0 } else { 1.0 };
+        let bits = |row: Row| &self.bits[usize::from(row) * own.len()..][..own.len()];
+        let ahead = BYTES_AHEAD.div_ceil(size_of_val(&own[..]));
         vectorised(
             #[inline(always)]
             || {
                 let mut limit = f32::INFINITY;
-                for &row in rows {
+                for (i, &row) in rows.iter().enumerate() {
+                    if let Some(&later) = rows.get(i + ahead) {
+                        prefetch(bits(later));
+                    }
                     let ((radius, offset), mut different) = (self.factors[usize::from(row)], 0);
-                    for (a, b) in own.iter().zip(&self.bits[usize::from(row) * own.len()..][..own.len()]) {
+                    for (a, b) in own.iter().zip(bits(row)) {
                         different += (a ^ b).count_ones();
                     }
                     let estimate = of_mean + offset - gain * radius * cosines[different as usize];
