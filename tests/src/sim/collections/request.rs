@@ -15,7 +15,7 @@ use std::time::Duration;
 pub(in crate::sim) const PATIENCE: Duration = Duration::from_secs(3);
 /// Executes each argument as a command. It continues after errors, as a transaction does.
 const SCRIPT: &str = "local replies = {} for i, line in ipairs(ARGV) do local words = {} \
-    for word in line:gmatch('%S+') do words[#words + 1] = word end \
+    for word in line:gmatch('[^ ]+') do words[#words + 1] = word end \
     replies[i] = redis.pcall(unpack(words)) end return replies";
 
 /// How a command has ended.

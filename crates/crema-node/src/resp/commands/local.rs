@@ -364,10 +364,8 @@ mod tests {
         assert!(p.local("sentinel masters").starts_with('*'));
         p.local("client setname redisinsight-common-1");
         assert!(p.local("sentinel masters").starts_with("-ERR unknown command 'sentinel'"));
-        assert!(p.local("module list").contains("$4\r\nname\r\n$6\r\nsearch\r\n"));
-        assert!(
-            p.local("module list").starts_with("*2\r\n*8\r\n$4\r\nname\r\n$6\r\nReJSON\r\n$3\r\nver\r\n:80800\r\n")
-        );
+        assert!(p.local("module list").starts_with("*2\r\n*8\r\n$4\r\nname\r\n$6\r\nsearch\r\n"));
+        assert!(p.local("module list").contains("*8\r\n$4\r\nname\r\n$6\r\nReJSON\r\n$3\r\nver\r\n:80800\r\n"));
     }
 
     #[test]
