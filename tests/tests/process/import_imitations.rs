@@ -61,6 +61,7 @@ fn each_refusal_of_function_dump_is_a_warning_unless_the_server_is_too_old_for_f
     let service = |version: &'static str, refusal: &'static str| {
         imitate(move |command| match command {
             "FUNCTION DUMP" => Some(format!("{refusal}\r\n").into_bytes()),
+            "FT._LIST" => Some(b"-ERR unknown command 'FT._LIST'\r\n".to_vec()),
             _ => answer_of_scan(command, version, b"\0\x01v"),
         })
     };
