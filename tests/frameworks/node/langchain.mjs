@@ -19,7 +19,9 @@ async function vectorStore() {
   ]);
   const found = async (filter) => (await reader.similaritySearch("tea", 5, filter)).map(({ metadata }) => metadata.from);
   deepEqual(await found(), ["Japan", "Kenya"]);
-  deepEqual(await found(["Kenya"]), ["Kenya"]);
+  // The library escapes its metadata, so that a name and its value are one word.
+  deepEqual(await found(['"from":"Kenya"']), ["Kenya"]);
+  deepEqual(await found("*Japan*"), ["Japan"]);
   await writer.delete({ deleteAll: true });
   deepEqual(await reader.checkIndexExists(), false);
 }
