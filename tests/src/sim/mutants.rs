@@ -135,7 +135,7 @@ pub const HUNTS: [Hunt; 79] = [
     Hunt { load: Load::Pipelines, ..hunt(Mutant::PrepareIgnoresIndex, "prepare-ignores-index", 100) },
     Hunt {
         load: Load::Pipelines,
-        faults: "delay",
+        faults: "delay,transfer",
         always: true,
         ..hunt(Mutant::DecideIgnoresIndex, "decide-ignores-index", 100)
     },
