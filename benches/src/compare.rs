@@ -104,7 +104,6 @@ pub(crate) struct Outcome {
     pub busiest_node_us: f64,
     /// Resident memory of all servers.
     pub rss_bytes: u64,
-
     pub against_reference: Option<Ratios>,
     pub rounds: Vec<Sample>,
 }
@@ -255,7 +254,7 @@ pub(crate) fn fill(load: &Load, servers: &[Servers], ways: &[Way], bar: &Progres
     let runtime = tokio::runtime::Runtime::new().context("starting the client runtime")?;
     bar.inc_length(servers.len() as u64);
     bar.inc(1);
-    // So few groups are awake at a time. The heartbeats of thousands need more than two cores.
+    // In this order, few groups are awake at a time. The heartbeats of thousands need more than two cores.
     let mut by_slot = Vec::from_iter(0..load.keys);
     by_slot.sort_by_cached_key(|key| crema_core::slot_of(0, load::key_name(*key).as_bytes()));
     for (i, own) in servers.iter().enumerate() {
@@ -274,7 +273,6 @@ pub(crate) fn fill(load: &Load, servers: &[Servers], ways: &[Way], bar: &Progres
             wrong => Err(Failure::new(format!("{wrong} keys could not be set"))),
         })
         .context(format!("filling {}", way.name))?;
-
         bar.inc(1);
     }
     Ok(())
@@ -375,7 +373,6 @@ fn measure(
 
 fn summarize(own: &[Sample], reference: Option<&[Sample]>) -> Outcome {
     let of = |pick: fn(&Sample) -> f64| median(own.iter().map(pick));
-
     Outcome {
         per_second: of(|s| s.measured.per_second),
         p50_ms: of(|s| s.measured.p50_ms),
