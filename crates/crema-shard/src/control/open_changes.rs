@@ -38,7 +38,7 @@ pub(super) fn describe(cx: &Context, waits_for_backup: bool, next: Option<Option
         let otherwise = match () {
             () if moves => "a move to the same nodes",
             () if is_apart => "a leader transfer",
-            () => backup.unwrap_or("their replicas, which must catch up, or for equal log times"),
+            () => backup.unwrap_or("their replicas, which must catch up, or for their clocks to agree"),
         };
         all.push(change(format!("The merge of shards {left} and {right}"), &pair, otherwise));
     }
