@@ -319,10 +319,9 @@ fn no_command_reads_or_writes_a_forbidden_key() {
         let row = prepare(args.args(), Caller::default()).unwrap().row;
         let is_repeatable = row.has(READONLY) && !row.tips.contains(&"nondeterministic_output");
         for i in (1..words.len()).filter(|_| row.has(READONLY) != varies_writes) {
-            let mut reply_with = |secret: &'static str| {
+            let mut reply_with = |secret| {
                 words[i] = secret;
-                // An error can repeat the argument, also in capitals.
-                in_each_way(&mut app, &words, row.has(BLOCKING)).replace(secret, "").replace(&secret.to_uppercase(), "")
+                in_each_way(&mut app, &words, row.has(BLOCKING)).replace(secret, "")
             };
             let mut replies = Vec::new();
             for _ in 0..MAX_COMPARISONS {

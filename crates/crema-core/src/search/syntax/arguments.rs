@@ -23,6 +23,22 @@ pub(crate) fn number(text: &[u8]) -> Option<f64> {
     std::str::from_utf8(text.trim_ascii_start()).ok()?.parse().ok().filter(|number: &f64| !number.is_nan())
 }
 
+/// The name of an option. It reads as its text in upper case.
+#[derive(Default)]
+pub(crate) struct Keyword<'a> {
+    upper: String,
+    /// As the client has sent it, for errors.
+    pub(crate) typed: &'a [u8],
+}
+
+impl std::ops::Deref for Keyword<'_> {
+    type Target = String;
+
+    fn deref(&self) -> &String {
+        &self.upper
+    }
+}
+
 /// The remaining arguments.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Arguments<'a>(pub(crate) &'a [&'a [u8]]);
@@ -32,9 +48,8 @@ impl<'a> Arguments<'a> {
         self.0.split_off_first().copied()
     }
 
-    /// The next one, in upper case.
-    pub(crate) fn option(&mut self) -> Option<String> {
-        self.next().map(|word| shown(word).to_ascii_uppercase())
+    pub(crate) fn option(&mut self) -> Option<Keyword<'a>> {
+        self.next().map(|typed| Keyword { upper: shown(typed).to_ascii_uppercase(), typed })
     }
 
     /// Takes the next one, if it is this word.

@@ -115,14 +115,15 @@ impl Definition {
             (&mut Arguments(&words), KeyFilter { db, kind: ValueType::HASH, prefixes: Vec::new() });
         let (mut score, mut stop_words) = (1.0, StopWords::default());
         loop {
-            match args.option().ok_or_else(|| error("No schema found"))?.as_str() {
+            let option = args.option().ok_or_else(|| error("No schema found"))?;
+            match option.as_str() {
                 "ON" => filter.kind = [ValueType::HASH, ValueType::JSON][args.one_of("ON", &["HASH", "JSON"])?],
                 "PREFIX" => filter.prefixes.extend(args.list("PREFIX")?.0.iter().copied().map(Bytes::copy_from_slice)),
                 "SCORE" => score = args.up_to("SCORE", 1.0)?,
                 "LANGUAGE" => _ = args.one_of("LANGUAGE", &["english"])?,
                 "STOPWORDS" => stop_words = StopWords::of(args.list("STOPWORDS")?.0),
                 "SCHEMA" => break,
-                other => return Err(unsupported("argument", other.as_bytes())),
+                _ => return Err(unsupported("argument", option.typed)),
             }
         }
         if filter.prefixes.is_empty() {
@@ -167,7 +168,8 @@ impl Definition {
 impl Field {
     fn parse(identifier: &[u8], path: Option<JsonPath>, args: &mut Arguments<'_>) -> Done<Field> {
         let name = Bytes::copy_from_slice(if args.take("AS") { args.value("AS")? } else { identifier });
-        let mut kind = match args.option().unwrap_or_default().as_str() {
+        let word = args.option().unwrap_or_default();
+        let mut kind = match word.as_str() {
             "TEXT" => Kind::Text { weight: 1.0 },
             "TAG" => Kind::Tag { separator: path.is_none().then_some(b',') },
             "NUMERIC" => Kind::Numeric,
@@ -176,7 +178,7 @@ impl Field {
             "VECTOR" => return Err(unsupported("path with several vectors", identifier)),
             // An unknown option looks like the next field.
             "" => return Err(unsupported("option, or field without a type:", &name)),
-            other => return Err(unsupported(&format!("option `{}`, or its type", shown(&name)), other.as_bytes())),
+            _ => return Err(unsupported(&format!("option `{}`, or its type", shown(&name)), word.typed)),
         };
         let mut flags = 0;
         loop {
@@ -222,7 +224,7 @@ impl Space {
                 // Ranges are exact, and an index grows by itself.
                 "EPSILON" if is_approximate => _ = args.up_to(option, f64::INFINITY)?,
                 "INITIAL_CAP" | "BLOCK_SIZE" => _ = args.count(option)?,
-                other => return Err(unsupported("attribute of VECTOR", other.as_bytes())),
+                _ => return Err(unsupported("attribute of VECTOR", option.typed)),
             }
         }
         let metric = metric.filter(|_| has_type && (1..=MAX_DIMENSIONS).contains(&dimensions));

@@ -114,7 +114,7 @@ impl<'p> Parser<'p> {
                 }
                 // A range is exact.
                 ("EPSILON", Some(Condition::Within(..))) => _ = args.up_to(option, f64::INFINITY)?,
-                (other, _) => return Err(unsupported("attribute", other.as_bytes())),
+                _ => return Err(unsupported("attribute", option.typed)),
             }
         }
         Ok(())
@@ -363,7 +363,7 @@ impl<'p> Parser<'p> {
             match option.as_str() {
                 "AS" | "YIELD_DISTANCE_AS" => name = args.value(option)?,
                 "EF_RUNTIME" if probe.space.is_approximate => probe.space.ef_runtime = args.count(option)?,
-                other => return Err(unsupported("attribute of KNN", other.as_bytes())),
+                _ => return Err(unsupported("attribute of KNN", option.typed)),
             }
         }
         let probe = Rc::new(probe);

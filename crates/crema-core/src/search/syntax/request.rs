@@ -1,6 +1,6 @@
 //! The options of FT.SEARCH and FT.AGGREGATE. They need no definition, so the client's node reads them, too.
 
-use super::arguments::{Arguments, bad, error, shown, unsupported};
+use super::arguments::{Arguments, Keyword, bad, error, shown, unsupported};
 use super::stages::{self, SortKey, Stage};
 use crate::operation::failure::Done;
 use crate::search::limits::{MAX_FIELDS, MAX_RESULTS, MAX_STAGES};
@@ -142,8 +142,8 @@ impl<'a> Request<'a> {
         Ok(())
     }
 
-    fn read_option(&mut self, option: &str, args: &mut Arguments<'a>) -> Done {
-        match option {
+    fn read_option(&mut self, option: &Keyword<'_>, args: &mut Arguments<'a>) -> Done {
+        match option.as_str() {
             "DIALECT" => self.is_dialect_1 = args.one_of(option, &["1", "2"])? == 0,
             "VERBATIM" => self.is_verbatim = true,
             "LANGUAGE" => _ = args.one_of(option, &["english"])?,
@@ -160,7 +160,7 @@ impl<'a> Request<'a> {
                     }
                 }
             }
-            other => return Err(unsupported("argument", other.as_bytes())),
+            _ => return Err(unsupported("argument", option.typed)),
         }
         Ok(())
     }

@@ -112,9 +112,9 @@ impl Reducer {
     fn parse(args: &mut Arguments<'_>) -> Done<Reducer> {
         let (word, mut list) = (args.option().unwrap_or_default(), args.list("REDUCE")?);
         let inputs = Vec::from_iter(list.0.iter().map(|input| shown(property(input)))).join(",");
-        let default_name = format!("__generated_alias{word}{inputs}").to_ascii_lowercase();
+        let default_name = format!("__generated_alias{}{inputs}", *word).to_ascii_lowercase();
         let name = Bytes::copy_from_slice(if args.take("AS") { args.value("AS")? } else { default_name.as_bytes() });
-        let input = (word != "COUNT").then(|| list.value(&word)).transpose()?;
+        let input = (*word != "COUNT").then(|| list.value(&word)).transpose();
         let function = match word.as_str() {
             "COUNT" => Function::Count,
             "COUNT_DISTINCT" | "COUNT_DISTINCTISH" => Function::CountDistinct,
@@ -126,9 +126,10 @@ impl Reducer {
             "QUANTILE" => Function::Quantile(list.up_to(&word, 1.0)?),
             "TOLIST" => Function::ToList,
             "FIRST_VALUE" => Function::First(list.take("BY").then(|| SortKey::parse(&mut list)).transpose()?),
-            other => return Err(unsupported("reducer", other.as_bytes())),
+            _ => return Err(unsupported("reducer", word.typed)),
         };
-        list.end().map(|()| Reducer { function, input: input.map(property).map(Bytes::copy_from_slice), name })
+        let input = input?.map(property).map(Bytes::copy_from_slice);
+        list.end().map(|()| Reducer { function, input, name })
     }
 
     fn inputs(&self) -> impl Iterator<Item = &Bytes> {
