@@ -135,6 +135,20 @@ fn a_snapshot_keeps_the_effects_of_operations_that_are_newer_than_their_log() {
 }
 
 #[test]
+fn a_damaged_reference_to_an_offered_value_stores_no_malformed_record() {
+    let is_import = |step: &Step| step.request.starts_with("!prepare 2 !import to $last");
+    let log = steps(include_str!("../../golden/logs/16/offers.log"));
+    let at = log.iter().position(is_import).unwrap();
+    for byte in 0..log[at].entry.len() {
+        let (mut shard, mut entries) = (shard::empty(), Vec::from_iter(log.iter().map(|step| step.entry.clone())));
+        entries[at][byte] = 0xfe;
+        if entries.iter().all(|entry| shard::apply(&mut shard, entry).is_ok()) {
+            assert!(shard::restore(&shard::snapshot(&mut shard)).is_ok(), "byte {byte}");
+        }
+    }
+}
+
+#[test]
 fn operations_that_reply_with_an_array_are_alone_in_their_request() {
     let is_of_waiter = |(op, _): &(Op<'_>, _)| matches!(op, Op::Block(_) | Op::ChangeWaiter(_) | Op::Served(_));
     let blocks = examples("operation ");

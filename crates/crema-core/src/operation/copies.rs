@@ -97,7 +97,8 @@ impl Copied {
     fn decode_offered(mut record: &[u8], offers: &Offers) -> Option<(Copied, usize)> {
         let (Record { kind, expire_at, bytes, .. }, id, shift_ms) = wire::take(&mut record).ok()?;
         let tree = offers.accepted(id)?;
-        let copy = Copied { kind, bytes: bytes.to_vec(), tree: Some(tree.clone()), expire_at }.shifted(shift_ms);
+        let copy = Copied { kind, bytes: bytes.to_vec(), tree: Some(tree.clone()), expire_at };
+        let copy = copy.is_well_formed().then(|| copy.shifted(shift_ms))?;
         let is_unchanged = copy.tree.as_ref().is_some_and(|shifted| shifted.digest() == tree.digest());
         Some((copy, if is_unchanged { 0 } else { tree.len() }))
     }
@@ -108,15 +109,18 @@ impl Copied {
         let (mut run, mut tree) = (ItemRun(items), None);
         run.by_ref().for_each(|item| tree.get_or_insert_with(collection::TreeBuilder::default).push(item));
         let copy = Copied { kind, bytes: bytes.to_vec(), tree: tree.map(|tree| tree.finish()), expire_at };
-        let is_valid = match (kind, &copy.tree) {
-            (ValueType::STRING, None) => bytes.len() <= PLAIN_VALUE_BYTES,
-            (ValueType::STRING, Some(tree)) => bytes.is_empty() && pages::are_well_formed(tree),
-            (_, tree) => {
-                collection::is_well_formed(bytes, tree.as_ref())
-                    && copy.entry().value.trailer().is_some_and(|trailer| trailer.kind == kind)
+        (copy.is_well_formed() && run.0.is_empty() && record.is_empty()).then_some(copy)
+    }
+
+    fn is_well_formed(&self) -> bool {
+        match (self.kind, &self.tree) {
+            (ValueType::STRING, None) => self.bytes.len() <= PLAIN_VALUE_BYTES,
+            (ValueType::STRING, Some(tree)) => self.bytes.is_empty() && pages::are_well_formed(tree),
+            (kind, tree) => {
+                collection::is_well_formed(&self.bytes, tree.as_ref())
+                    && self.entry().value.trailer().is_some_and(|trailer| trailer.kind == kind)
             }
-        };
-        (is_valid && run.0.is_empty() && record.is_empty()).then_some(copy)
+        }
     }
 }
 
