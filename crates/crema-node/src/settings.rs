@@ -189,8 +189,8 @@ macro_rules! settings { ($define:ident) => { $define! {
         => request_deadline: Duration = Duration::from_millis(request_deadline_ms);
 
     /// How many processors the node uses for its clients and for applying writes, up to 256. With 0, it uses all that the
-    /// process may use, also in a container, and at most one for each 64 MB of max_memory. If those are only two, it works
-    /// as with 1, which is faster there.
+    /// process may use, also in a container, and at most one for each 64 MB of max_memory. With two processors, the node
+    /// uses one thread, which is faster.
     threads: usize = 0 { REQUESTS, env = "CREMA_THREADS", flag = "N", between(0, 256) }
         => threads: usize;
 
