@@ -26,8 +26,11 @@ pub(super) fn all_ready(w: &World) -> bool {
 
 pub(super) fn says_lost(w: &World, node: NodeId, shard: ShardId) -> bool {
     let Some(view) = w.host(node).map(|h| h.view()) else { return false };
-    let down =
-        if shard.is_meta() { &view.meta_down } else { &view.shards.get(shard.0 as usize).and_then(|s| s.down.clone()) };
+    let down = if shard.is_meta() {
+        &view.meta_down
+    } else {
+        &view.shards.iter().find(|s| s.id == shard).and_then(|s| s.down.clone())
+    };
     down.as_ref().is_some_and(|d| d.lost)
 }
 
