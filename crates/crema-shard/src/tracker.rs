@@ -139,10 +139,14 @@ impl ShardLeaderTracker {
         }
     }
 
-    /// A census has found the leader.
-    pub fn accept(&mut self, shard: ShardId) {
+    /// A census has found a leader, and no replica here is beyond `term`. A later term without a leader is forgotten,
+    /// because the group may never reach it: its replica may be removed, or its disks restored.
+    pub fn accept(&mut self, shard: ShardId, term: Term) {
         if let Some(route) = self.route_mut(shard) {
             route.rejected = None;
+            if route.confirmed.leader.is_none() {
+                route.confirmed.term = route.confirmed.term.min(term);
+            }
         }
     }
 
@@ -209,6 +213,18 @@ mod tests {
         assert!(!r.disown(s, NodeId(2), Term(5)), "an old refusal");
         assert!(r.disown(s, NodeId(2), Term(6)));
         assert!(!r.learn(ShardId(7), A, Term(9), Source::Replica), "no such shard");
+    }
+
+    #[test]
+    fn a_census_ends_the_wait_for_a_term_that_never_comes() {
+        let (mut r, s) = (ShardLeaderTracker::default(), ShardId::META);
+        r.learn(s, A, Term(8), Source::Question);
+        r.accept(s, Term(7));
+        assert_eq!(r.claim(s), Claim { leader: A, term: Term(8) }, "a known leader stays");
+        r.node_gone(NodeId(1));
+        assert!(!r.learn(s, B, Term(7), Source::Question));
+        r.accept(s, Term(7));
+        assert!(r.learn(s, B, Term(7), Source::Question));
     }
 
     #[test]

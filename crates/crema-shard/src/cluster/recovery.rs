@@ -24,7 +24,7 @@ use super::table::{MAX_PAST_INCARNATIONS, MetaState, NO_INCARNATION, NodeRecord,
 use crate::members::Member;
 use crate::message::{GroupReport, ReplicaReport, Report};
 use crate::operator::name_nodes;
-use crema_core::{Incarnation, NodeId, ShardId};
+use crema_core::{Incarnation, NodeId, ShardId, Term};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// What a group without a leader can expect.
@@ -70,6 +70,12 @@ impl Census<'_> {
     /// The node that reports to lead the group.
     pub fn leads(&self, shard: ShardId) -> Option<NodeId> {
         self.reports_of(shard).find(|(.., g)| g.led).map(|(node, ..)| node)
+    }
+
+    /// The latest term in which a node reports to lead the group.
+    pub(crate) fn led_in(&self, shard: ShardId) -> Option<Term> {
+        let leaders = self.reports_of(shard).filter(|(.., g)| g.led);
+        leaders.map(|(.., g)| g.replica.as_ref().map_or(g.term, |replica| replica.last_term)).max()
     }
 
     /// An incarnation that the table does not know may be newer than the table.

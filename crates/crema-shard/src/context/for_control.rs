@@ -9,7 +9,7 @@ use crate::message::Control;
 use crate::message::shared::Edits;
 use crate::operator::{RecoverResult, VoterResult};
 use crate::view::Down;
-use crema_core::{NodeId, Now, ReplicaId, ShardId};
+use crema_core::{NodeId, Now, ReplicaId, ShardId, Term};
 use std::collections::BTreeMap;
 use std::ops::Deref;
 use std::sync::Arc;
@@ -68,8 +68,9 @@ impl<'a> ControlContext<'a> {
 
     // ---- routing ---------------------------------------------------------------------------------------------------
 
-    pub(crate) fn accept_hint(&mut self, shard: ShardId) {
-        self.0.leaders.accept(shard);
+    pub(crate) fn accept_leader(&mut self, shard: ShardId, term: Term) {
+        let own = self.0.replicas.get(shard).map_or(term, |replica| replica.group().term());
+        self.0.leaders.accept(shard, term.max(own));
     }
 
     pub(crate) fn reject_hint(&mut self, shard: ShardId) {

@@ -64,17 +64,15 @@ impl Censuses {
                 self.evaluate(cx, own, fresh.saturating_sub(1), &BTreeSet::new(), |census| {
                     for shard in known {
                         let hope = census.hope(shard);
-                        if census.leads(shard).is_some() {
-                            led.push(shard);
-                        }
+                        led.extend(census.led_in(shard).map(|term| (shard, term)));
                         if let Some(reason) = hope.in_words(&name_group(shard)) {
                             let lost = matches!(hope, Hope::Lost { .. });
                             down.insert(shard, Down { lost, reason: reason.into() });
                         }
                     }
                 });
-                for shard in led {
-                    cx.accept_hint(shard);
+                for (shard, term) in led {
+                    cx.accept_leader(shard, term);
                 }
             }
             // The census of a recovery covers all groups. Answers about a few groups must not replace its answers.
