@@ -40,7 +40,7 @@ pub use census::{GroupReport, ReplicaReport, Report};
 pub use chunk::{Chunk, ChunkAck, Verdict, decode_chunk, decode_chunk_ack, encode_chunk, encode_chunk_ack};
 pub use control::{
     ASKED_AT_ONCE, Control, Divided, HELD_AT_ONCE, InterestStep, MAX_LISTED_CHANNELS, MAX_NODE_REPORT_BYTES, Need,
-    United, Usage, decode_control, encode_control,
+    TableFork, United, Usage, decode_control, encode_control,
 };
 pub use crema_core::command::Kind;
 pub use event_classes::EventClasses;

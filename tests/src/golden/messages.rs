@@ -269,6 +269,12 @@ pub(super) fn controls() -> impl IntoIterator<Item = (&'static str, Control)> {
         holds: 4,
         groups: vec![group],
     };
+    let fork = crema_shard::message::TableFork {
+        uuid: ClusterUuid(7),
+        incarnation: Incarnation(9),
+        version: (2, Epoch(300)),
+        side: vec![NodeId(1), NodeId(3)],
+    };
     each_variant![
         Control::Heartbeat { epoch: Epoch(300), share: 64 },
         Control::Ask {},
@@ -326,6 +332,7 @@ pub(super) fn controls() -> impl IntoIterator<Item = (&'static str, Control)> {
         Control::BacksUp { 0: true },
         Control::Interest { 0: InterestStep::List(crema_core::MonoTime(5_000), vec![7, 300]) },
         Control::LagsBehindMessages {},
+        Control::TableFork { 0: fork },
         Control::DiskRoom { 0: crema_shard::DiskRoom::Reserve },
     ]
 }

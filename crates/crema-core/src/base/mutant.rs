@@ -240,7 +240,7 @@ pub enum Mutant {
     OwnWallClock,
     /// A replica whose log is too short stops, and is not replaced.
     ShortLogStays,
-    /// Replicas do not compare their committed entries.
+    /// Replicas do not compare their committed entries, nor nodes their tables.
     ForkUnnoticed,
     /// A node that stops keeps its votes.
     StopKeepsVote,

@@ -156,6 +156,8 @@ pub const KEY_LOCK_VERSION: u32 = 17;
 pub const JSON_VERSION: u32 = 17;
 /// The first version with indexes.
 pub const SEARCH_VERSION: u32 = 17;
+/// The first version in which a node learns that the meta group has lost its table.
+pub const TABLE_FORK_VERSION: u32 = 17;
 
 /// For the tables of operations and commands, which do not compile with another number.
 pub(crate) const fn known(version: u32) -> u32 {

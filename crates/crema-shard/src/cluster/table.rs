@@ -489,6 +489,11 @@ impl MetaState {
         true
     }
 
+    /// Whether two epochs are of different generations, see [`MetaState::recovered`].
+    pub(crate) fn has_recovery_between(one: Epoch, other: Epoch) -> bool {
+        one.0 >> 32 != other.0 >> 32
+    }
+
     /// The table of the next generation. It registers `nodes`, ends the incarnations of `stopped` nodes, and re-creates
     /// `groups`, the meta group among them. `epoch` is the highest known one.
     pub fn recovered(

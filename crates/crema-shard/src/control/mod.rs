@@ -14,6 +14,7 @@ mod recovering;
 mod registry;
 mod shaping;
 mod stopping;
+mod table_forks;
 
 pub use open_changes::OpenChange;
 pub(crate) use shaping::{objection_to, waits_for_disk};
@@ -36,6 +37,7 @@ pub(crate) struct ControlPlane {
     pub(crate) shaping: shaping::Shaping,
     pub(crate) stops: stopping::Stops,
     pub(crate) freshness: freshness::TableFreshness,
+    pub(crate) table_forks: table_forks::TableForks,
     recovering: recovering::Recovering,
     balance: balance::Balance,
     started: MonoTime,
@@ -88,6 +90,7 @@ impl ControlPlane {
             shaping: Default::default(),
             stops: Default::default(),
             freshness: Default::default(),
+            table_forks: Default::default(),
             recovering: Default::default(),
             balance: balance::Balance::new(now),
             started: now,
@@ -127,6 +130,7 @@ impl ControlPlane {
                 self.stops.hear_stop(cx, from, draining);
                 registry::set_draining(cx, from, incarnation, draining);
             }
+            Control::TableFork(fork) => self.table_forks.take(cx, &state, &fork),
             Control::MayIGo => self.stops.answer_may_i_go(cx, &state, from),
             Control::Go => self.stops.take_go(from),
             Control::Finalize { version } => registry::finalize(cx, version, false),

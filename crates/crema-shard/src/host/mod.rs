@@ -342,6 +342,7 @@ impl Host {
 
     fn tick_control(&mut self, now: Now) {
         self.control.freshness.tick(&mut self.cx.for_control(), now.mono);
+        self.control.table_forks.tick(&mut self.cx.for_control(), now.mono);
         self.control.stops.watch(&mut self.cx.for_control());
         self.adopt_again(now);
         match self.control.tick_recovery(&mut self.cx.for_control(), now) {

@@ -6,7 +6,7 @@ use crate::limits::{MAX_NODES, MAX_REPLICAS, MAX_SHARDS, bounded_vec};
 use bytes::Bytes;
 use crema_core::extras::splits::{Birth, Merge};
 use crema_core::wire::put;
-use crema_core::{CodecError, Epoch, Incarnation, MonoTime, NodeId, ReplicaId, ShardId, Term};
+use crema_core::{ClusterUuid, CodecError, Epoch, Incarnation, MonoTime, NodeId, ReplicaId, ShardId, Term};
 use serde::{Deserialize, Serialize};
 
 /// [`Usage`] before cluster version 8.
@@ -308,6 +308,22 @@ pub enum Control {
     DiskRoom(crate::DiskRoom),
     /// The sender may acknowledge messages of clients that the receiver lacks. Needs cluster version 17.
     LagsBehindMessages,
+    /// From the meta group's leader. Needs cluster version 17.
+    TableFork(TableFork),
+}
+
+/// The log of the meta group has not produced the receiver's table.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TableFork {
+    /// The cluster.
+    pub uuid: ClusterUuid,
+    /// That of the receiver.
+    pub incarnation: Incarnation,
+    /// The generation and the epoch of that table.
+    pub version: (u32, Epoch),
+    /// The nodes that have no later table than the sender.
+    #[serde(deserialize_with = "bounded_vec::<_, _, MAX_NODES>")]
+    pub side: Vec<NodeId>,
 }
 
 impl Control {

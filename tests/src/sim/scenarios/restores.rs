@@ -191,3 +191,50 @@ fn learners_report_that_their_only_voter_went_back_in_time() {
     s.wait(20_000, "the recovery", all_ready);
     assert_eq!(s.reply_to(NodeId(3), "get k"), "$1 v");
 }
+
+/// All voters return with older disks, while a node without replicas keeps running. Returns that node.
+fn restore_beside_a_gateway(seed: u64, meanwhile: impl FnOnce(&mut Scenario)) -> (Scenario, NodeId) {
+    let mut s = on_disk(Options { seed, shards: 1, spares: 1, ..Options::default() });
+    s.run(3_000);
+    let (voters, gateway) = ([1, 2, 3].map(NodeId), NodeId(4));
+    let copies = voters.map(|node| s.world.copy_disk(node));
+    meanwhile(&mut s);
+    assert_eq!(s.reply_to(gateway, "set k lost"), "+OK");
+    voters.into_iter().for_each(|node| drop(s.world.kill(node)));
+    copies.iter().for_each(|copy| s.world.restore_disk(copy));
+    voters.into_iter().for_each(|node| s.world.start(node));
+    s.run(10_000);
+    (s, gateway)
+}
+
+#[test]
+fn a_node_with_a_table_that_the_meta_group_has_lost_says_so_and_stops() {
+    finds(Mutant::ForkUnnoticed, |seed| {
+        let (mut s, gateway) = restore_beside_a_gateway(seed, |s| {
+            s.world.reshape(NodeId(1), Change::Split(SHARD, Slot(4_000)));
+            s.wait(5_000, "the split", |w| has_shards(w, 2));
+        });
+        if reporters(&s.world, |note| matches!(note, Note::Outvoted { .. })) != [gateway] {
+            return false;
+        }
+        s.world.wipe(gateway);
+        s.world.start(gateway);
+        s.wait(10_000, "it has the present table", all_ready);
+        s.reply_to(gateway, "mset a 1 b 2") == "+OK"
+    });
+}
+
+#[test]
+fn a_node_finds_a_leader_whose_term_went_back() {
+    let (mut s, gateway) = restore_beside_a_gateway(1, |s| {
+        for _ in 0..8 {
+            s.transfer_leadership(s.others(s.leader())[0]);
+        }
+        // Only an answer confirms the term. Gossip would give a hint.
+        s.world.kill(NodeId(4));
+        s.world.start(NodeId(4));
+        s.wait(10_000, "the restart", all_ready);
+    });
+    assert_eq!(s.reply_to(gateway, "exists k"), ":0");
+    assert_eq!(s.reply_to(gateway, "incr k"), ":1");
+}
