@@ -207,7 +207,7 @@ macro_rules! settings { ($define:ident) => { $define! {
     reads: Reads = "lease" { REQUESTS, env = "CREMA_READS", flag = "HOW" };
 
     /// Which commands of a connection to redis_addr wait for its earlier commands at other shards. Each wait costs a round trip.
-    /// auto: strict from cluster version 16, queues from version 11, and shard before. shard: only PUBLISH waits.
+    /// auto: strict, unless an upgrade is not finalised (docs/upgrading.md). shard: only PUBLISH waits.
     /// queues: pushes, ZADD, XADD, scripts, PUBLISH and commands on whole databases wait, and later commands wait for them.
     /// strict: all commands wait.
     /// With queues and strict, such writes get NOTEXECUTED if an earlier write of their pipeline has failed.
@@ -307,7 +307,7 @@ macro_rules! settings { ($define:ident) => { $define! {
     /// s3://BUCKET/PATH uses AWS_REGION, AWS_ENDPOINT_URL, and AWS_ACCESS_KEY_ID with AWS_SECRET_ACCESS_KEY or the machine's role.
     backup_dir: Option<PathBuf> { DISK, env = "CREMA_BACKUP_DIR", flag = "DIR" } => backup_dir: Option<PathBuf>;
 
-    /// With backup_dir: seconds from one backup to the next. 0 makes them only at BGSAVE.
+    /// With backup_dir: seconds from one backup to the next. 0 makes them only at SAVE and BGSAVE.
     backup_interval_s: u64 = 0 { DISK, env = "CREMA_BACKUP_INTERVAL_S", flag = "S" } => backup_interval_s: u64;
 
     /// With backup_dir: how many backups this node keeps there, 1 to 100000. It deletes its older ones.

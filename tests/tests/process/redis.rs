@@ -116,8 +116,8 @@ fn the_page_of_commands_has_the_state_of_each_command_of_redis() {
     let names = names.trim_matches(['[', ']']).to_lowercase();
     let theirs = names.split(' ').map(|name| (name, true));
     let all = BTreeMap::from_iter(table::rows().iter().map(|row| (row.name, false)).chain(theirs));
-    let mut page = "# Commands\n\nEach command of Redis 8.8, and the few that only Crema has. [Redis clients](redis.md#differences) has the \
-        differences that\nconcern many commands. A test makes this page from the table of commands.\n\n| State | Commands |\n|---|---|\n"
+    let mut page = "# Commands\n\nEach command of Redis 8.8 without its modules, and the others that Crema has.\n\
+        [Redis compatibility](redis.md#differences) has the differences that concern many commands. A test writes this page.\n\n| State | Commands |\n|---|---|\n"
         .to_owned();
     let mut same = BTreeMap::<_, Vec<_>>::new();
     for (name, is_in_redis) in all {

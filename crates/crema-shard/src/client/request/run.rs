@@ -1,4 +1,4 @@
-//! The plain commands of a connection that follow each other become one request. See `docs/design/runs.md`.
+//! Batchable (*plain*) commands that follow each other on a connection become one request. See `docs/design/runs.md`.
 
 use super::load::Load;
 use super::order::Arrival;
