@@ -139,8 +139,8 @@ impl ShardLeaderTracker {
         }
     }
 
-    /// A census has found a leader, and no replica here is beyond `term`. A later term without a leader is forgotten,
-    /// because the group may never reach it: its replica may be removed, or its disks restored.
+    /// The group has a leader in `term`. Forgets a later term without a leader, because the group may never reach it.
+    /// That term can be from a replica that was removed since, or from before a restore of the disks.
     pub fn accept(&mut self, shard: ShardId, term: Term) {
         if let Some(route) = self.route_mut(shard) {
             route.rejected = None;

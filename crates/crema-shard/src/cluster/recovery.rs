@@ -72,9 +72,11 @@ impl Census<'_> {
         self.reports_of(shard).find(|(.., g)| g.led).map(|(node, ..)| node)
     }
 
-    /// The latest term in which a node reports to lead the group.
-    pub(crate) fn led_in(&self, shard: ShardId) -> Option<Term> {
-        let leaders = self.reports_of(shard).filter(|(.., g)| g.led);
+    /// The latest term in which a node of this cluster reports to lead the group.
+    pub(crate) fn leader_term(&self, shard: ShardId) -> Option<Term> {
+        let is_ours = |node: &NodeId| self.reports[node].1.uuid == Some(self.state.uuid);
+        let leaders = self.reports_of(shard).filter(|(node, _, g)| g.led && is_ours(node));
+        // A leader's last entry has its term. The report's term can be a later one that the node has only heard of.
         leaders.map(|(.., g)| g.replica.as_ref().map_or(g.term, |replica| replica.last_term)).max()
     }
 
@@ -227,6 +229,19 @@ pub(crate) mod tests {
     fn hope(state: &MetaState, reports: &[(u64, Incarnation, Report)], stopped: &[u64]) -> Hope {
         let reports = reports.iter().map(|(n, incarnation, r)| (NodeId(*n), (*incarnation, r))).collect();
         Census { state, reports, stopped: stopped.iter().map(|n| NodeId(*n)).collect() }.hope(S)
+    }
+
+    #[test]
+    fn the_term_of_a_leader_counts_only_in_its_own_cluster() {
+        let state = table();
+        let placed = &state.replicas(S)[0];
+        let term_with = |uuid| {
+            let mut leads = Report { uuid: Some(uuid), ..report(placed, voters(&state), (2, 9)) };
+            (leads.groups[0].led, leads.groups[0].term) = (true, Term(5));
+            let reports = BTreeMap::from([(placed.node, (placed.incarnation, &leads))]);
+            Census { state: &state, reports, stopped: BTreeSet::new() }.leader_term(S)
+        };
+        assert_eq!((term_with(state.uuid), term_with(ClusterUuid(2))), (Some(Term(2)), None));
     }
 
     #[test]

@@ -68,9 +68,10 @@ impl<'a> ControlContext<'a> {
 
     // ---- routing ---------------------------------------------------------------------------------------------------
 
-    pub(crate) fn accept_leader(&mut self, shard: ShardId, term: Term) {
-        let own = self.0.replicas.get(shard).map_or(term, |replica| replica.group().term());
-        self.0.leaders.accept(shard, term.max(own));
+    /// A census has found a leader in this term. The own replica would not follow it if it has a later term.
+    pub(crate) fn accept_term(&mut self, shard: ShardId, term: Term) {
+        let own = self.0.replicas.get(shard).filter(|replica| !replica.is_retired());
+        self.0.leaders.accept(shard, own.map_or(term, |replica| replica.group().term().max(term)));
     }
 
     pub(crate) fn reject_hint(&mut self, shard: ShardId) {

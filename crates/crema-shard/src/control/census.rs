@@ -64,7 +64,7 @@ impl Censuses {
                 self.evaluate(cx, own, fresh.saturating_sub(1), &BTreeSet::new(), |census| {
                     for shard in known {
                         let hope = census.hope(shard);
-                        led.extend(census.led_in(shard).map(|term| (shard, term)));
+                        led.extend(census.leader_term(shard).map(|term| (shard, term)));
                         if let Some(reason) = hope.in_words(&name_group(shard)) {
                             let lost = matches!(hope, Hope::Lost { .. });
                             down.insert(shard, Down { lost, reason: reason.into() });
@@ -72,7 +72,7 @@ impl Censuses {
                     }
                 });
                 for (shard, term) in led {
-                    cx.accept_leader(shard, term);
+                    cx.accept_term(shard, term);
                 }
             }
             // The census of a recovery covers all groups. Answers about a few groups must not replace its answers.
