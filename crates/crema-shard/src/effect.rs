@@ -391,14 +391,14 @@ pub enum Note {
         /// The number of missing entries, at least.
         missing: u64,
     },
-    /// A replica on another node has other committed entries than ours. One side has lost acknowledged writes.
+    /// Another node has other committed entries than ours, or a table from such entries. One side has lost them.
     Fork {
         /// The group.
         shard: ShardId,
         /// The other node.
         node: NodeId,
     },
-    /// A majority of the group lacks committed entries that this node has: stop, and keep the data.
+    /// A majority of the group lacks committed entries that this node or its table has: stop, and keep the data.
     Outvoted {
         /// The group.
         shard: ShardId,

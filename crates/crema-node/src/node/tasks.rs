@@ -124,9 +124,13 @@ pub(super) async fn follow_events(
             }
             NodeEvent::Outvoted(shard) => {
                 let group = crema_shard::operator::name_group(shard);
+                let remedy = match data_dir {
+                    Some(_) => format!("This node stops, and keeps its data. {FORK_REMEDY}"),
+                    None => "This node stops. Start it again".to_owned(),
+                };
                 let reason = format!(
                     "node {node} has committed entries of {group} that the other nodes lack, because a disk went back in \
-                     time. Acknowledged writes may be lost. This node stops, and keeps its data. {FORK_REMEDY}"
+                     time. Acknowledged writes may be lost. {remedy}"
                 );
                 if let Some(dir) = data_dir.clone() {
                     let text = reason.clone();

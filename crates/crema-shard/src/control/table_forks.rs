@@ -12,74 +12,101 @@ use crate::effect::Note;
 use crate::message::{Control, TableFork};
 use crema_core::mutant::{Mutant, planted};
 use crema_core::version::TABLE_FORK_VERSION;
-use crema_core::{Epoch, LogIndex, MonoTime, NodeId, ShardId, Term};
+use crema_core::{Epoch, Incarnation, LogIndex, MonoTime, NodeId, ShardId, Term};
 use std::time::Duration;
 
-/// The message can be lost, and more nodes can join the leader's side.
-const CHECK_AGAIN: Duration = Duration::from_secs(1);
+/// The entry or the message can be lost, and more nodes can join the leader's side.
+const RETRY_AFTER: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
 pub(crate) struct TableForks {
     suspicion: Option<Suspicion>,
-    next_check: MonoTime,
     is_outvoted: bool,
 }
 
-/// It is true if this node commits an entry behind `last`, in this term.
+/// What the heartbeats of a node say about its table.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct PeerTable {
+    node: NodeId,
+    incarnation: Incarnation,
+    epoch: Epoch,
+}
+
+/// Our log has not produced these tables. Either a later leader has, or they are of a lost history. An entry after `last`
+/// that commits in `term` rules out the later leader.
 struct Suspicion {
     term: Term,
     last: LogIndex,
-    forks: Vec<(NodeId, TableFork)>,
+    tables: Vec<PeerTable>,
+    is_reported: bool,
+    retry_at: MonoTime,
 }
 
 impl TableForks {
     /// The part of the meta group's leader.
     pub(crate) fn tick(&mut self, cx: &mut ControlContext<'_>, now: MonoTime) {
-        let Some(group) = cx.replicas.get(ShardId::META).filter(|_| cx.decides()).map(|meta| meta.group()) else {
+        let checks = cx.decides() && !planted(Mutant::ForkUnnoticed);
+        let state = cx.replicas.meta_state().filter(|state| checks && state.cluster_version >= TABLE_FORK_VERSION);
+        let (Some(state), Some(group)) = (state, cx.replicas.get(ShardId::META).map(|meta| meta.group())) else {
             self.suspicion = None;
             return;
         };
         let (term, last, applied) = (group.term(), group.last_index(), group.applied());
-        self.suspicion.take_if(|suspicion| suspicion.term != term);
-        if let Some(proven) = self.suspicion.take_if(|suspicion| applied > suspicion.last) {
-            for (node, fork) in proven.forks {
-                cx.notes().push(Note::Fork { shard: ShardId::META, node });
-                cx.control(node, &Control::TableFork(fork));
+        // The node's own table can be later than its replica's, because it can come in a message.
+        let epoch = state.epoch.max(cx.epoch());
+        let is_later = |table: &PeerTable| table.epoch > epoch && !MetaState::has_recovery_between(epoch, table.epoch);
+        let later = Vec::from_iter(peer_tables(cx).filter(is_later));
+        self.suspicion.take_if(|suspicion| {
+            let has_timed_out = applied <= suspicion.last && now >= suspicion.retry_at;
+            suspicion.term != term || has_timed_out || later.iter().any(|table| !suspicion.tables.contains(table))
+        });
+        let retry_at = now.after(RETRY_AFTER);
+        match &mut self.suspicion {
+            None if applied == last && !later.is_empty() => {
+                self.suspicion = Some(Suspicion { term, last, tables: later, is_reported: false, retry_at });
+                // Only its commit matters: the cluster has this version already.
+                cx.propose(&MetaCommand::Finalize { version: state.cluster_version });
             }
-        }
-        if applied < last || now < self.next_check || planted(Mutant::ForkUnnoticed) {
-            return;
-        }
-        let Some(state) = cx.replicas.meta_state().filter(|state| state.cluster_version >= TABLE_FORK_VERSION) else {
-            return;
-        };
-        let forks = later_tables(cx, &state);
-        if !forks.is_empty() {
-            (self.suspicion, self.next_check) = (Some(Suspicion { term, last, forks }), now.after(CHECK_AGAIN));
-            // This changes nothing.
-            cx.propose(&MetaCommand::Finalize { version: state.cluster_version });
+            Some(proven) if applied > proven.last && (!proven.is_reported || now >= proven.retry_at) => {
+                proven.report(cx, &state, epoch);
+                (proven.is_reported, proven.retry_at) = (true, retry_at);
+            }
+            _ => {}
         }
     }
 
-    /// A restored sole voter also leads, but must not stop the cluster. So this node counts by its own table.
+    /// Stops this node if a majority of its own meta group is on the sender's side. The sender's word is not enough: a
+    /// restored disk from a time with only one voter also leads, and must not stop all other nodes.
     pub(super) fn take(&mut self, cx: &mut ControlContext<'_>, own: &MetaState, fork: &TableFork) {
-        let is_meant = (fork.uuid, fork.incarnation, fork.version) == (own.uuid, cx.config.incarnation, own.version());
-        let rivals = own.meta.iter().filter(|member| fork.side.contains(&member.node)).count();
-        if is_meant && 2 * rivals > own.meta.len() && !std::mem::replace(&mut self.is_outvoted, true) {
+        let names_own_table =
+            (fork.uuid, fork.incarnation, fork.version) == (own.uuid, cx.config.incarnation, own.version());
+        let against = own.meta.iter().filter(|member| fork.side.contains(&member.node)).count();
+        if names_own_table && 2 * against > own.meta.len() && !std::mem::replace(&mut self.is_outvoted, true) {
             cx.notes().push(Note::Outvoted { shard: ShardId::META });
         }
     }
 }
 
-/// The live nodes that have a later table of the same generation.
-fn later_tables(cx: &Context, state: &MetaState) -> Vec<(NodeId, TableFork)> {
-    let live = || cx.links.peers().iter().filter(|(_, peer)| peer.live_since.is_some() && peer.epoch > Epoch(0));
-    let epoch = state.epoch.max(cx.epoch());
-    let later = live().filter(|(_, peer)| peer.epoch > epoch && !MetaState::has_recovery_between(epoch, peer.epoch));
-    Vec::from_iter(later.map(|(node, peer)| {
-        let side = live().filter(|(node, peer)| peer.epoch <= epoch && state.nodes.contains_key(node));
-        let side = side.map(|(node, _)| *node).chain([cx.config.node]).collect();
-        let version = (state.generation, peer.epoch);
-        (*node, TableFork { uuid: state.uuid, incarnation: peer.process.incarnation, version, side })
-    }))
+impl Suspicion {
+    /// To the nodes that still have their table. `epoch` is the leader's.
+    fn report(&self, cx: &mut ControlContext<'_>, state: &MetaState, epoch: Epoch) {
+        let (forked, others): (Vec<_>, Vec<_>) = peer_tables(cx).partition(|table| self.tables.contains(table));
+        let side = others.iter().filter(|table| table.epoch <= epoch && state.nodes.contains_key(&table.node));
+        let side = Vec::from_iter(side.map(|table| table.node).chain([cx.config.node]));
+        for PeerTable { node, incarnation, epoch } in forked {
+            // Any other incarnation may belong to another cluster of this name. Only its node can see that.
+            if !self.is_reported && state.nodes.get(&node).is_some_and(|record| record.incarnation == incarnation) {
+                cx.notes().push(Note::Fork { shard: ShardId::META, node });
+            }
+            let version = (state.generation, epoch);
+            let fork = TableFork { uuid: state.uuid, incarnation, version, side: side.clone() };
+            cx.control(node, &Control::TableFork(fork));
+        }
+    }
+}
+
+/// Of the live nodes that have named one.
+fn peer_tables(cx: &Context) -> impl Iterator<Item = PeerTable> {
+    let known = cx.links.peers().iter().filter(|(_, peer)| peer.live_since.is_some() && peer.epoch > Epoch(0));
+    known.map(|(node, peer)| PeerTable { node: *node, incarnation: peer.process.incarnation, epoch: peer.epoch })
 }

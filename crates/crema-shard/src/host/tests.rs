@@ -185,6 +185,25 @@ fn of_two_clusters_with_one_name_only_the_smaller_stops() {
     assert!(answers.iter().any(|answer| answer.to == NodeId(2) && receive(&mut small, &answer.frame).0));
 }
 
+/// Its heartbeats do not name its cluster.
+#[test]
+fn a_later_table_of_an_unknown_node_costs_one_entry_and_is_no_report_of_lost_writes() {
+    let mut net = Net::started(3, 1);
+    net.run(5_000);
+    let leader = *net.hosts.iter().find(|(_, host)| host.cx.leads_meta()).unwrap().0;
+    let entries = |net: &Net| net.hosts[&leader].cx.replicas.get(ShardId::META).unwrap().group().last_index().0;
+    let (before, epoch) = (entries(&net), Epoch(net.hosts[&leader].cx.epoch().0 + 100));
+    let heartbeat = encode_control(&Control::Heartbeat { epoch, share: WHOLE_SHARE });
+    net.connect(leader.0, 4, true);
+    for _ in 0..50 {
+        let host = net.hosts.get_mut(&leader).unwrap();
+        host.take_frame(net.now, NodeId(4), process(4), Channel::Urgent, &heartbeat).unwrap();
+        net.run(100);
+    }
+    assert_eq!(entries(&net), before + 1);
+    assert!(!net.notes.iter().any(|(_, note)| matches!(note, Note::Fork { .. })));
+}
+
 /// Until the table has the memory limits, shards could exceed them.
 #[test]
 fn a_node_is_not_ready_before_its_memory_is_registered() {

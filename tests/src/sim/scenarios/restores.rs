@@ -217,6 +217,7 @@ fn a_node_with_a_table_that_the_meta_group_has_lost_says_so_and_stops() {
         if reporters(&s.world, |note| matches!(note, Note::Outvoted { .. })) != [gateway] {
             return false;
         }
+        assert!(!reporters(&s.world, |note| matches!(note, Note::Fork { .. })).is_empty(), "the leader reports it");
         s.world.wipe(gateway);
         s.world.start(gateway);
         s.wait(10_000, "it has the present table", all_ready);
@@ -226,15 +227,21 @@ fn a_node_with_a_table_that_the_meta_group_has_lost_says_so_and_stops() {
 
 #[test]
 fn a_node_finds_a_leader_whose_term_went_back() {
+    let route = |s: &Scenario| s.world.host(NodeId(4)).unwrap().view().shards[0].clone();
+    let mut lost_term = None;
     let (mut s, gateway) = restore_beside_a_gateway(1, |s| {
         for _ in 0..8 {
             s.transfer_leadership(s.others(s.leader())[0]);
+            s.run(500);
         }
         // Only an answer confirms the term. Gossip would give a hint.
         s.world.kill(NodeId(4));
         s.world.start(NodeId(4));
         s.wait(10_000, "the restart", all_ready);
+        lost_term = Some(route(s).term);
     });
+    assert_eq!(route(&s).leader, Some(s.leader()));
+    assert!(Some(route(&s).term) < lost_term);
     assert_eq!(s.reply_to(gateway, "exists k"), ":0");
     assert_eq!(s.reply_to(gateway, "incr k"), ":1");
 }
