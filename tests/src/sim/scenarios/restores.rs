@@ -243,5 +243,6 @@ fn a_node_finds_a_leader_whose_term_went_back() {
     assert_eq!(route(&s).leader, Some(s.leader()));
     assert!(Some(route(&s).term) < lost_term);
     assert_eq!(s.reply_to(gateway, "exists k"), ":0");
+    assert!(s.reply_to(gateway, "set other v").starts_with("-UNKNOWN"), "the restore has lost the session, too");
     assert_eq!(s.reply_to(gateway, "incr k"), ":1");
 }
