@@ -155,7 +155,7 @@ else
 fi
 
 if command -v npm >/dev/null; then
-  [ -d node_modules ] || npm install --silent --prefix "$packages/node" redis connect-redis express express-session \
+  npm install --silent --prefix "$packages/node" redis connect-redis express express-session \
     socket.io socket.io-client @socket.io/redis-adapter @socket.io/redis-streams-adapter ioredis redlock@4 \
     rate-limiter-flexible express-rate-limit rate-limit-redis keyv @keyv/redis cache-manager bullmq \
     redis-om @langchain/redis @langchain/core redis4@npm:redis@4
