@@ -115,6 +115,9 @@ impl ControlPlane {
             Control::Ask | Control::Propose { .. } => {
                 cx.control(from, &Control::Answer { state: Some(state.encode()), addrs: cx.config.addrs.clone() });
             }
+            Control::Answer { state: Some(bytes), .. } if self.table_forks.has_asked(from) => {
+                self.table_forks.compare(&state, (from, incarnation), &bytes)
+            }
             Control::Answer { state: Some(bytes), .. } => return registry::take_placement(cx, from, &bytes, false),
             Control::Placement { state: bytes } => return registry::take_placement(cx, from, &bytes, true),
             Control::Register { addrs, max_memory } => {

@@ -3,7 +3,7 @@
 use super::NewTable;
 use super::placing::Placing;
 use crate::cluster::table::{MetaCommand, MetaState};
-use crate::context::ControlContext;
+use crate::context::{Context, ControlContext};
 use crate::effect::Note;
 use crate::limits::MAX_NODES;
 use crate::message::{Control, NodeAddrs};
@@ -161,14 +161,16 @@ pub(crate) fn push_placement(cx: &mut ControlContext<'_>, to: NodeId) {
     let (Some(state), true) = (&cx.state, cx.leads_meta()) else { return };
     let Some(peer) = cx.links.peer(to) else { return };
     // A learner does not know the table yet.
-    let has_replica = cx
-        .replicas
-        .get(ShardId::META)
-        .is_some_and(|r| r.members().voting().any(|v| v.node == to && v.incarnation == peer.process.incarnation));
-    if peer.epoch < state.epoch && !has_replica {
+    if peer.epoch < state.epoch && !votes_in_meta(cx, to) {
         let c = Control::Placement { state: state.encode() };
         cx.control(to, &c);
     }
+}
+
+/// By this node's replica of the meta group.
+pub(super) fn votes_in_meta(cx: &Context, peer: NodeId) -> bool {
+    let (Some(meta), Some(known)) = (cx.replicas.get(ShardId::META), cx.links.peer(peer)) else { return false };
+    meta.members().voting().any(|voter| (voter.node, voter.incarnation) == (peer, known.process.incarnation))
 }
 
 /// `fresh`: from the meta group's leader.

@@ -204,6 +204,24 @@ fn a_later_table_of_an_unknown_node_costs_one_entry_and_is_no_report_of_lost_wri
     assert!(!net.notes.iter().any(|(_, note)| matches!(note, Note::Fork { .. })));
 }
 
+#[test]
+fn the_table_of_another_cluster_with_the_same_epoch_stops_no_leader_that_has_asked_for_it() {
+    let mut net = Net::started(3, 1);
+    net.run(5_000);
+    let (leader, host) = net.hosts.iter().find(|(_, host)| host.cx.leads_meta()).unwrap();
+    let (leader, mut table) = (*leader, MetaState::clone(host.meta_state().unwrap()));
+    table.uuid.0 += 1;
+    let heartbeat = Control::Heartbeat { epoch: table.epoch, share: WHOLE_SHARE };
+    let answer = Control::Answer { state: Some(table.encode()), addrs: Default::default() };
+    net.connect(leader.0, 4, true);
+    for message in [&heartbeat, &heartbeat, &heartbeat, &answer, &answer, &heartbeat, &heartbeat] {
+        let host = net.hosts.get_mut(&leader).unwrap();
+        host.take_frame(net.now, NodeId(4), process(4), Channel::Urgent, &encode_control(message)).unwrap();
+        net.run(100);
+    }
+    assert!(!net.notes.iter().any(|(_, note)| matches!(note, Note::Misfit(_) | Note::Fork { .. })));
+}
+
 /// Until the table has the memory limits, shards could exceed them.
 #[test]
 fn a_node_is_not_ready_before_its_memory_is_registered() {

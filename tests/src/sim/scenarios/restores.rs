@@ -199,7 +199,6 @@ fn restore_beside_a_gateway(seed: u64, meanwhile: impl FnOnce(&mut Scenario)) ->
     let (voters, gateway) = ([1, 2, 3].map(NodeId), NodeId(4));
     let copies = voters.map(|node| s.world.copy_disk(node));
     meanwhile(&mut s);
-    assert_eq!(s.reply_to(gateway, "set k lost"), "+OK");
     voters.into_iter().for_each(|node| drop(s.world.kill(node)));
     copies.iter().for_each(|copy| s.world.restore_disk(copy));
     voters.into_iter().for_each(|node| s.world.start(node));
@@ -226,6 +225,27 @@ fn a_node_with_a_table_that_the_meta_group_has_lost_says_so_and_stops() {
 }
 
 #[test]
+fn it_does_so_although_the_meta_group_has_reached_the_same_epoch() {
+    let split = |s: &mut Scenario, slot| {
+        s.world.reshape(NodeId(1), Change::Split(SHARD, Slot(slot)));
+        s.run(3_000);
+    };
+    finds(Mutant::ForkUnnoticed, |seed| {
+        let (mut s, gateway) = restore_beside_a_gateway(seed, |s| {
+            split(s, 4_000);
+            s.world.isolate(NodeId(4));
+        });
+        split(&mut s, 12_000);
+        let [own, present] = [gateway, NodeId(1)].map(|node| s.world.host(node).unwrap().view().clone());
+        assert_eq!(own.epoch, present.epoch);
+        assert_ne!(own.shards[0].range, present.shards[0].range);
+        s.world.heal_cuts();
+        s.run(8_000);
+        reporters(&s.world, |note| matches!(note, Note::Outvoted { .. })) == [gateway]
+    });
+}
+
+#[test]
 fn a_node_finds_a_leader_whose_term_went_back() {
     let route = |s: &Scenario| s.world.host(NodeId(4)).unwrap().view().shards[0].clone();
     let mut lost_term = None;
@@ -239,6 +259,7 @@ fn a_node_finds_a_leader_whose_term_went_back() {
         s.world.start(NodeId(4));
         s.wait(10_000, "the restart", all_ready);
         lost_term = Some(route(s).term);
+        assert_eq!(s.reply_to(NodeId(4), "set k lost"), "+OK");
     });
     assert_eq!(route(&s).leader, Some(s.leader()));
     assert!(Some(route(&s).term) < lost_term);
