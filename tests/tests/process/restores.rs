@@ -4,7 +4,7 @@ use crate::copies::{command_line, copy_directory};
 use crate::{NO_DEADLINE, REPLY, client, dialogue, expect, expect_exit, expect_problem};
 use crema_tests::process::ports::{self, Use};
 use crema_tests::process::resp::{Client, Value};
-use crema_tests::process::{Cluster, Failure, Keeps, Process, cluster, eventually, turn};
+use crema_tests::process::{Cluster, Failure, Keeps, Process, cluster, eventually, http, turn};
 use rustix::process::Signal;
 use std::path::{Path, PathBuf};
 
@@ -81,4 +81,50 @@ fn writes_that_a_restore_has_lost_are_reported_and_can_be_read_from_the_node_tha
     })
     .unwrap();
     dialogue(&mut Client::connect(own.addr(1, Use::Redis), REPLY).unwrap(), "GET k -> 20");
+}
+
+#[test]
+fn gateways_with_a_table_that_a_restore_has_lost_stop_and_serve_again_after_their_advice() {
+    let _turn = turn().unwrap();
+    let mut cluster = Cluster::ready_keeping(Keeps::Disk, 3, 1, &[NO_DEADLINE]).unwrap();
+    let own = ports::reserve().unwrap();
+    let start = |cluster: &Cluster, node, directory: Option<&str>| {
+        let mut args = cluster.command_line(node, &own);
+        let at = args.iter().position(|arg| arg == "--data-dir").unwrap();
+        match directory {
+            Some(flag) => args[at] = flag.into(),
+            None => drop(args.drain(at..at + 2)),
+        }
+        args.push("--join".into());
+        let process = Process::spawn(&format!("node-{node}"), cluster.scratch(), &args).unwrap();
+        http::wait_ready(own.addr(node, Use::Http), REPLY).unwrap();
+        process
+    };
+    let directories = [(4, Some("--data-dir")), (5, Some("--state-dir")), (6, None)];
+    let gateways = directories.map(|(node, directory)| start(&cluster, node, directory));
+    let copies = [1, 2, 3].map(|node| (node, snapshot(&mut cluster, node)));
+    cluster.reshape(1, "split 0").unwrap();
+    for (node, _) in directories {
+        let mut client = Client::connect(own.addr(node, Use::Redis), REPLY).unwrap();
+        dialogue(&mut client, "MSET a 1 b 2 -> OK");
+    }
+    cluster.kill_all().unwrap();
+    copies.iter().for_each(|(node, copy)| start_with(&mut cluster, *node, copy));
+
+    let stopped = gateways.map(|mut process| {
+        expect_exit(process.wait(REPLY).unwrap(), 2, &process.stderr());
+        process.stderr()
+    });
+    for ((node, directory), text) in directories.into_iter().zip(stopped) {
+        assert!(text.contains("of the meta group that the other nodes lack"), "{text}");
+        if directory == Some("--data-dir") {
+            assert!(text.contains("Move the data directory away"), "{text}");
+            std::fs::remove_dir_all(cluster.data_dir(node)).unwrap();
+        } else {
+            assert!(text.contains("This node stops. Start it again"), "{text}");
+        }
+        let _gateway = start(&cluster, node, directory);
+        let mut client = Client::connect(own.addr(node, Use::Redis), REPLY).unwrap();
+        dialogue(&mut client, "MGET a b -> [nil nil]\nMSET c 3 d 4 -> OK");
+    }
 }

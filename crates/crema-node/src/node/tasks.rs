@@ -54,6 +54,8 @@ pub(super) async fn follow_events(
     let (mut in_use, mut rival): (Option<RefusalSeries>, Option<RefusalSeries>) = (None, None);
     let mut duplicate: Option<RefusalSeries> = None;
     let node = watch.facts.node;
+    let has_log = |dir: &Arc<Mutex<DataDir>>| dir.lock().unwrap_or_else(PoisonError::into_inner).log_dir().is_some();
+    let is_durable = data_dir.as_ref().is_some_and(has_log);
     while let Some(event) = events.recv().await {
         match event {
             NodeEvent::Joined { uuid, generation, bootstrapped } => {
@@ -124,6 +126,8 @@ pub(super) async fn follow_events(
             }
             NodeEvent::Outvoted(shard) => {
                 let group = crema_shard::operator::name_group(shard);
+                // Only a directory with data is marked and kept. Without one, a new process gets the present table.
+                let data_dir = data_dir.clone().filter(|_| is_durable);
                 let remedy = match data_dir {
                     Some(_) => format!("This node stops, and keeps its data. {FORK_REMEDY}"),
                     None => "This node stops. Start it again".to_owned(),
@@ -132,7 +136,7 @@ pub(super) async fn follow_events(
                     "node {node} has committed entries of {group} that the other nodes lack, because a disk went back in \
                      time. Acknowledged writes may be lost. {remedy}"
                 );
-                if let Some(dir) = data_dir.clone() {
+                if let Some(dir) = data_dir {
                     let text = reason.clone();
                     let mark =
                         move || disk::mark_as_forked(dir.lock().unwrap_or_else(PoisonError::into_inner).path(), &text);
