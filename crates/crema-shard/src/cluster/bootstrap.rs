@@ -88,6 +88,7 @@ pub struct Bootstrap {
     config: BootstrapConfig,
     peers: BTreeMap<NodeId, Peer>,
     proposal: Option<Proposal>,
+    proposals_made: u64,
     accepted: Option<Accepted>,
     /// Why the last proposal was refused, and whether only an operator can change that.
     refusal: Option<(String, bool)>,
@@ -106,6 +107,7 @@ impl Bootstrap {
             config,
             peers: BTreeMap::new(),
             proposal: None,
+            proposals_made: 0,
             accepted: None,
             refusal: None,
             decided: false,
@@ -348,7 +350,9 @@ impl Bootstrap {
                 _ => (*m, c.incarnation, c.addrs.clone()),
             })
             .collect();
-        let uuid = ClusterUuid(u128::from(c.entropy[0]) << 64 | u128::from(c.entropy[1]));
+        // A member can still have an earlier record, and only the uuid shows that this one differs.
+        let uuid = ClusterUuid(u128::from(c.entropy[0]) << 64 | u128::from(c.entropy[1] ^ self.proposals_made));
+        self.proposals_made += 1;
         let state = MetaState::bootstrap(uuid, c.cluster.clone(), c.entropy[2], now, &members, c.shards, c.replication);
         let state = MetaState { shared: Shared::initial(c.fits_containers).into(), ..state.with_rules(c.has_rules) };
         let record = state.encode();
@@ -540,6 +544,24 @@ mod tests {
         assert!(matches!(sends[0].1, Control::Accept { .. }));
         let (_, decision) = member.receive(NodeId(1), Control::Found { hash: record_hash(&first) }, WallTime(1));
         assert_eq!(decision, None, "the first record was replaced");
+    }
+
+    #[test]
+    fn a_late_copy_of_a_dropped_proposal_is_never_activated() {
+        let [mut proposer, mut member] = [1, 2].map(|node| Bootstrap::new(config(node, &[1, 2])));
+        let [dropped, active] = [1, 2].map(|time| {
+            proposer.peer_down(NodeId(2));
+            proposer.peer_up(NodeId(2), Incarnation(200));
+            let (mut sends, _) = proposer.receive(NodeId(2), member.nothing_known(), WallTime(time));
+            let Some((_, Control::Propose { record })) = sends.pop() else { panic!("it proposes") };
+            record
+        });
+        member.peer_up(NodeId(1), Incarnation(100));
+        for record in [active.clone(), dropped] {
+            member.receive(NodeId(1), Control::Propose { record }, WallTime(3));
+        }
+        let expected = Decision::Join(Box::new(MetaState::decode(&active).unwrap()));
+        assert_eq!(member.receive(NodeId(1), Control::Placement { state: active }, WallTime(3)).1, Some(expected));
     }
 
     #[test]
