@@ -187,6 +187,18 @@ fn an_append_only_file_keeps_keys_whose_lifetimes_it_renews() {
 }
 
 #[test]
+fn an_append_only_file_with_functions_arrives_in_a_single_shard() {
+    let _turn = turn().unwrap();
+    let Some((redis, mut r)) = start_redis(&["--appendonly", "yes", "--appendfsync", "always"]) else { return };
+    let cluster = Cluster::ready_keeping(Keeps::Memory, 1, 1, &[]).unwrap();
+    r.words(&["FUNCTION", "LOAD", LIBRARY]).unwrap();
+    run_all(&mut r, "FUNCTION FLUSH\nSET flushed v\nFLUSHALL");
+    fill(&mut r);
+    import(&cluster, &[redis.dir().join("appendonlydir").to_str().unwrap(), "--verify"], 0, "Repeated");
+    assert_same_data(&mut r, &mut client(&cluster, 1));
+}
+
+#[test]
 fn a_server_that_accepts_no_replica_is_scanned_and_the_cluster_needs_an_operator() {
     let _turn = turn().unwrap();
     let Some((redis, mut r)) = start_redis(&[]) else { return };

@@ -220,6 +220,32 @@ fn only_a_change_of_a_watched_key_fails_the_transaction_through_merges_and_split
 }
 
 #[test]
+fn a_transaction_loads_code_into_all_shards_through_splits_and_merges() {
+    let _turn = turn_alone().unwrap();
+    let (mut cluster, stops) = (Cluster::ready(3, 1).unwrap(), AtomicBool::new(false));
+    let load = |node: u64, addr| {
+        let mut client = Client::connect(addr, REPLY).unwrap();
+        for round in (0..).take_while(|round| *round == 0 || !stops.load(Relaxed)) {
+            let code = format!("#!lua name=l{node}\nredis.register_function('f{node}', function() return {round} end)");
+            dialogue(&mut client, &format!("MULTI -> OK\nSET k{node} {round} -> QUEUED\nSCRIPT FLUSH -> QUEUED"));
+            assert_eq!(shown(&client.words(&["FUNCTION", "LOAD", "REPLACE", &code]).unwrap()), "QUEUED");
+            dialogue(&mut client, &format!("EXEC -> [OK OK l{node}]"));
+            dialogue(&mut client, &format!("FCALL f{node} 1 a -> {round}\nFCALL f{node} 1 b -> {round}"));
+        }
+    };
+    std::thread::scope(|scope| {
+        for node in 1..=3 {
+            let addr = cluster.addr(node, Use::Redis);
+            scope.spawn(move || load(node, addr));
+        }
+        let mut changes = (1..=4).flat_map(|shard| ["split 0".into(), format!("merge 0 {shard}")]);
+        let changed = changes.try_for_each(|words| cluster.reshape(1, &words));
+        stops.store(true, Relaxed);
+        changed.unwrap();
+    });
+}
+
+#[test]
 fn a_new_cluster_has_one_shard_for_each_node() {
     let _turn = turn().unwrap();
     let cluster = Cluster::ready(3, cluster::AUTO_SHARDS).unwrap();

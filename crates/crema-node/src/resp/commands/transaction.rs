@@ -135,7 +135,7 @@ fn changes_this_node(row: &Row) -> bool {
 /// Whether one request can use all keys or scripts that a command concerns.
 fn fits_one_request(ctx: &Context<'_>, command: &Command<'_>, db: u8) -> bool {
     if changes_catalog(command) {
-        return ctx.routing().allows_cross_shard();
+        return ctx.routing().allows_cross_shard() || ctx.kind != ListenerKind::Cluster && ctx.view.shards.len() == 1;
     }
     let command = prepare(command.args, Caller { db, ..command.caller });
     let slots = command.ok().and_then(|command| command.footprint().whole_databases());
