@@ -3,7 +3,7 @@
 # Usage: tests/frameworks/run.sh target/release/crema [PATTERN]
 # PATTERN selects frameworks by name. It is a regular expression that ignores case, such as 'lock|limit'.
 # CREMA_PACKAGES names a directory that keeps the installed packages for the next run.
-# CREMA_NODES is the number of nodes, 3 by default.
+# CREMA_NODES is the number of nodes, 3 by default. CREMA_SHARDS is that of the shards, 16 by default.
 # CREMA_PORT is the first of 50 ports for the cluster.
 # The exit code is 0 only if something ran and nothing failed. If CI is set, a skipped language is a failure.
 set -euo pipefail
@@ -19,6 +19,7 @@ cd "$temp"
 ln -s "$packages"/{venv,arq,agents,llama,mem0,node/node_modules} .
 export CREMA_SECONDS=8
 nodes=${CREMA_NODES:-3}
+shards=${CREMA_SHARDS:-16}
 runs=0
 touch table
 
@@ -31,7 +32,7 @@ trap 'stop; rm -rf "$temp"' EXIT
 start_cluster() {
   # The loop below must not find the "ready" of the previous cluster.
   : >cluster.log
-  "$crema" dev --processes --shards 16 --nodes "$nodes" --redis-port "$port" --redis-cluster-port $((port + 10)) \
+  "$crema" dev --processes --shards "$shards" --nodes "$nodes" --redis-port "$port" --redis-cluster-port $((port + 10)) \
     --gossip-port $((port + 20)) --raft-port $((port + 30)) --http-port $((port + 40)) >>cluster.log 2>&1 &
   until grep -q '^ready' cluster.log; do
     kill -0 $!

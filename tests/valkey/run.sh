@@ -11,6 +11,7 @@ here=$(dirname "$(realpath "$0")")
 crema=$(realpath "$1")
 port=${PORT:-23000}
 nodes=${NODES:-3}
+shards=${SHARDS:-16}
 unit_seconds=${UNIT_SECONDS:-900}
 
 work=$(mktemp -d)
@@ -18,7 +19,7 @@ cluster=
 trap 'stop_cluster; rm -rf "$work"' EXIT
 
 start_cluster() {
-    "$crema" dev --shards 16 --nodes "$nodes" --redis-port "$port" --redis-cluster-port $((port + 10)) \
+    "$crema" dev --shards "$shards" --nodes "$nodes" --redis-port "$port" --redis-cluster-port $((port + 10)) \
         --gossip-port $((port + 20)) --raft-port $((port + 30)) --http-port $((port + 40)) >crema.log 2>&1 &
     cluster=$!
     for _ in $(seq 300); do
