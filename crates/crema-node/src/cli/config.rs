@@ -449,7 +449,9 @@ fn id_of_hostname(hostname: &str) -> Result<u64, ConfigError> {
 
 /// The sample file, with every setting.
 pub fn sample() -> String {
-    confique::toml::template::<Config>(confique::toml::FormatOptions::default())
+    let sample = confique::toml::template::<Config>(confique::toml::FormatOptions::default());
+    // confique does not know that the default of `node_id` depends on other settings.
+    sample.replace("#\n# Required! This value must be specified.\n", "")
 }
 
 fn range<T: Ord + fmt::Display>(key: &str, value: T, least: T, most: T) -> Result<(), ConfigError> {

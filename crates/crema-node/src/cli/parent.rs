@@ -98,7 +98,8 @@ pub(super) async fn report(node: u64, status: ExitStatus, report: EndReport, sec
     let peers = report.peers();
     let confirmed = report.send(security).await;
     let what = format!("the process of node {node} has ended ({status}): {confirmed} of {peers} other nodes know it");
-    if status.success() { tracing::debug!("{what}") } else { tracing::warn!("{what}") }
+    // With code 2, the node's last line says what to do.
+    if matches!(status.code(), Some(0 | 2)) { tracing::debug!("{what}") } else { tracing::warn!("{what}") }
 }
 
 /// The child's side.

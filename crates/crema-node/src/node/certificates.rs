@@ -105,7 +105,7 @@ pub(super) async fn follow_files<T: PartialEq + std::fmt::Debug + Send + 'static
         let error = changed.err();
         // Log an error only once.
         if let Some(error) = error.as_ref().filter(|error| failure.as_ref() != Some(*error)) {
-            tracing::error!(%error, "{what} have changed, but the previous ones stay in use");
+            tracing::error!(%error, "a change of {what} is refused, and the previous ones stay in use");
         }
         failure = error;
     }

@@ -256,6 +256,9 @@ impl Assignment {
             "slowlog-max-len" => NodeSetting::SlowLogLen(number(0..=slow_log::MAX_LEN)? as usize),
             "tracking-table-max-keys" => NodeSetting::MaxCachedKeys(number(0..=i64::MAX)? as u64),
             _ if value == present.as_bytes() => return Ok(Assignment::Nothing),
+            "appendonly" | "save" => {
+                return Err("use data_dir or backup_interval_s in the configuration of the node, and restart it".into());
+            }
             _ => return Err("it can only be changed in the configuration of the node, followed by a restart".into()),
         }))
     }
@@ -312,6 +315,11 @@ mod tests {
             (
                 "config set notify-keyspace-events q",
                 failed("notify-keyspace-events") + "Invalid event class character. Use 'Ag$lshzxeKEtmdn'.\r\n",
+            ),
+            (
+                "config set appendonly yes",
+                failed("appendonly")
+                    + "use data_dir or backup_interval_s in the configuration of the node, and restart it\r\n",
             ),
             ("config set databases 16 timeout 0", "+OK\r\n".to_owned()),
             (
