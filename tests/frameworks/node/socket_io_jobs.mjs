@@ -21,6 +21,16 @@ if (process.argv[2] === "work") {
   io(`http://127.0.0.1:${http.address().port}`).on("job", (number) => record("done", number));
 } else {
   while ((await server.fetchSockets().catch(() => [])).length < 2) await sleep(100);
-  // Socket.IO does not report when an event is stored, so each one counts as acknowledged.
-  await produce((number) => server.to(["one", "two"][number % 2]).emit("job", number));
+  // `emit` returns before the event is sent. The reply to the adapter's XADD acknowledges it.
+  const xAdd = redis.xAdd.bind(redis);
+  const emit = (number) =>
+    new Promise((resolve) => {
+      redis.xAdd = (...args) => {
+        const reply = xAdd(...args);
+        resolve(reply);
+        return reply;
+      };
+      server.to(["one", "two"][number % 2]).emit("job", number);
+    });
+  await produce(emit);
 }
