@@ -3,8 +3,26 @@
 import asyncio
 
 from channels_redis.core import RedisChannelLayer
+from redis.asyncio import Redis
 
 from ledger import PROCESS, URL, main, record
+
+
+class RecordingClient(Redis):
+    """A receiver pops a message, and then stores a copy. In between, only the receiver has it."""
+
+    async def bzpopmin(self, keys, timeout):
+        popped = await super().bzpopmin(keys, timeout)
+        if popped:
+            record("received", layer.deserialize(popped[1])["number"])
+        return popped
+
+    async def zadd(self, name, mapping):
+        added = await super().zadd(name, mapping)
+        for message in mapping:
+            record("returned", layer.deserialize(message)["number"])
+        return added
+
 
 # A receiver waits for 5 s. Its socket must wait longer.
 layer = RedisChannelLayer([{"address": URL, "socket_timeout": 30}], capacity=10_000)
@@ -24,6 +42,8 @@ async def enqueue(number):
 
 
 async def work():
+    client = RecordingClient(connection_pool=layer.create_pool(0))
+    layer.connection = lambda index: client
     while True:
         record("done", (await layer.receive(PROCESS))["number"])
 
