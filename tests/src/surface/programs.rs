@@ -8,7 +8,7 @@ use std::process::Command;
 
 const RELEASES: &str = include_str!("../../golden/releases.txt");
 /// The crates that the programs use.
-const CRATES: [&str; 5] = ["crema_node", "axum", "bytes", "serde", "tokio"];
+const CRATES: [&str; 6] = ["crema_node", "axum", "bytes", "serde", "serde_json", "tokio"];
 const EXAMPLES: &str = "crates/crema-node/examples/";
 
 pub(super) fn check() -> Result<(), String> {
