@@ -30,7 +30,8 @@ if [ "$1" = x86_64 ] && [ $# = 2 ]; then
   build "-Cprofile-generate=$dir/profile"
   python3 -B deploy/release/train.py "$dir/$triple/dist/crema"
   llvm-profdata merge --output "$dir/profile/all" "$dir"/profile/*.profraw
-  build "-Cprofile-use=$dir/profile/all"
+  # By default, LLVM makes code small instead of fast if the training has hardly run it. Its loops then lose their SIMD.
+  build "-Cprofile-use=$dir/profile/all" -Cllvm-args=-pgso=false
 else
   build
 fi

@@ -1,11 +1,12 @@
 """Runs a broad mix of commands, so that the compiler learns which code is hot. Usage: train.py CREMA
 
-The compiler makes all other code small instead of fast. So a new kind of command needs a line in LOADS.
+The compiler inlines less into all other code. So a new kind of command needs a line in LOADS.
 """
 
 import contextlib
 import random
 import socket
+import struct
 import subprocess
 import sys
 import tempfile
@@ -24,7 +25,8 @@ CLUSTERS = [
     (3, "--data-dir=DIR --max-memory=1gb --eviction=allkeys-lru"),
     (5, "--ephemeral --shards=10 --max-memory=0"),
 ]
-#: A capital stands for a value: K and F are one of many and of few numbers, and V and L a short and a long text.
+#: A capital stands for a value: K and F are one of many and of few numbers, V and L a short and a long text,
+#: W some words, and E a vector. A caret is a blank within an argument.
 LOADS = [
     "set s:K V",
     "get s:K",
@@ -40,14 +42,31 @@ LOADS = [
     'json.set j:K $ {"id":7,"tags":["a","b"],"user":{"name":"Ada","score":1.5}} | json.get j:K | json.get j:K $.user.name',
     "set big:F L | get big:F | ping",
 ]
+DIMENSIONS = 256
+INDEX = "ft.create i prefix 1 d: schema body text kind tag price numeric " + " ".join(
+    f"{kind} vector {kind} 6 type float32 dim {DIMENSIONS} distance_metric {metric}" for kind, metric in [("flat", "l2"), ("hnsw", "cosine")]
+)
+DOCUMENT = "hset d:K body W kind F price K flat E hnsw E"
+#: A smaller index would have no sketches of its vectors.
+DOCUMENTS = 5_000
+#: They run last, so that the other loads have no index.
+SEARCH_LOADS = [
+    "ft.search i *=>[KNN^10^@flat^$v] params 2 v E nocontent dialect 2 | ft.search i *=>[KNN^10^@hnsw^$v] params 2 v E return 1 body dialect 2",
+    "ft.search i W withscores return 1 price | ft.search i @kind:{7}^@price:[0^5000] sortby price nocontent",
+    f"ft.aggregate i @price:[0^500] groupby 1 @kind reduce avg 1 @price | {DOCUMENT}",
+]
 
 
 def encode(line: str, rng: random.Random) -> bytes:
     def word(pattern: str) -> bytes:
         if pattern in ("V", "L"):
             return rng.randbytes(rng.choice([3, 20, 60, 200, 900] if pattern == "V" else [5_000, 40_000]))
+        if pattern == "W":
+            return b" ".join(b"word%d" % rng.randrange(100) for _ in range(rng.randint(1, 10)))
+        if pattern == "E":
+            return struct.pack(f"<{DIMENSIONS}f", *(byte / 128 - 1 for byte in rng.randbytes(DIMENSIONS)))
         count = {"K": 30_000, "F": 20}.get(pattern[-1])
-        return (f"{pattern[:-1]}{rng.randrange(count)}" if count else pattern).encode()
+        return (f"{pattern[:-1]}{rng.randrange(count)}" if count else pattern).replace("^", " ").encode()
 
     words = [word(pattern) for pattern in line.split()]
     words[0] = rng.choice([words[0], words[0].upper()])
@@ -112,14 +131,22 @@ def train(crema: str, size: int, settings: str) -> None:
         socket.create_connection(("127.0.0.1", ports[1]["redis"])) as subscriber,
         ThreadPoolExecutor(len(DEPTHS)) as pool,
     ):
+
+        def run(loads: list[str], depths: list[int]) -> None:
+            for load in loads:
+                for client in [pool.submit(send, ports[i % size]["redis"], load, depth, i, SECONDS_PER_LOAD) for i, depth in enumerate(depths)]:
+                    client.result()
+
         subscriber.sendall(b"subscribe c:1 c:2 c:3\r\n")
         send(ports[0]["redis"], "xgroup create x g 0 mkstream", 1, 0, 0)
-        for load in LOADS:
-            for client in [pool.submit(send, ports[i % size]["redis"], load, depth, i, SECONDS_PER_LOAD) for i, depth in enumerate(DEPTHS)]:
-                client.result()
+        run(LOADS, DEPTHS)
         ask(crema, ports[0], "backup", f"{directory}/all.rdb")
         send(ports[0]["redis"], "flushall", 1, 0, 0)
         ask(crema, ports[0], "import", f"{directory}/all.rdb")
+        send(ports[0]["redis"], f"flushall ; {INDEX}", 1, 0, 0)
+        for seed in range(DOCUMENTS // 100):
+            send(ports[0]["redis"], DOCUMENT, 100, seed, 0)
+        run(SEARCH_LOADS, [1, 1, 2])
 
 
 if __name__ == "__main__":
