@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Builds the packages of this commit: an archive, the crates and, where their tools are installed, a Debian package and a wheel.
-# Usage: deploy/package.sh [DIR]     DIR is target/dist by default.
+# Usage: deploy/package.sh [DIR]     DIR is target/dist by default. Needs jq.
 # CREMA_BIN names a program to pack instead of a build with the profile dist. On Linux, it may be for another architecture, if
 # it is stripped and qemu-user runs it. tests/install/run.sh tests the result.
 set -euo pipefail
@@ -41,6 +41,8 @@ number=$("${run[@]}" --version | cut -d' ' -f2)
 version=${number/-/\~}+$(TZ=UTC git log -1 --abbrev=10 --date=format-local:%Y%m%d%H%M%S --format=%cd.%h)
 [[ $number == *-* ]] || version=$number
 git diff --quiet HEAD || version=$version.modified
+licenses=$work/third-party-licenses.txt
+deploy/licenses.sh "$triple" >"$licenses"
 
 # pack NAME: makes an archive from this directory of $work.
 pack() {
@@ -54,7 +56,7 @@ lay_out() {
   install -m 0755 "$work/crema" "$1/bin"
   install -m 0644 crema.sample.toml "$share/crema"
   install -m 0644 deploy/systemd/crema.toml "$share/crema/cluster.toml"
-  install -m 0644 README.md CHANGELOG.md docs/upgrading.md "$share/doc/crema"
+  install -m 0644 README.md CHANGELOG.md docs/upgrading.md "$licenses" "$share/doc/crema"
   install -m 0644 LICENSE "$share/doc/crema/copyright"
   "${run[@]}" completions bash >"$share/bash-completion/completions/crema"
   "${run[@]}" completions zsh >"$share/zsh/$2/_crema"
@@ -121,7 +123,7 @@ else
   echo "There is no Debian package, because this is no Linux with dpkg." >&2
 fi
 if python3 -c 'import ensurepip' 2>/dev/null; then
-  deploy/python/wheel.sh "$work/crema" "$number" "$platform" "$work/out"
+  deploy/python/wheel.sh "$work/crema" "$number" "$platform" "$licenses" "$work/out"
 else
   echo "There is no wheel, because Python with venv is not installed." >&2
 fi

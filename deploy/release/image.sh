@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Assembles the container image from a built program, without a container engine. Needs root, mmdebstrap, umoci and skopeo.
+# Assembles the container image from a built program, without a container engine. Needs root, jq, mmdebstrap, umoci and skopeo.
 # Usage: deploy/release/image.sh CREMA amd64|arm64 TAG FILE
 # The result is a file for `docker load`. It behaves like the image of deploy/Dockerfile.
 set -euo pipefail
@@ -30,6 +30,8 @@ find "$base/usr/share/doc" -type f ! -name copyright -delete
 
 install -D -m 0755 "$1" "$work/own/usr/local/bin/crema"
 install -D -m 0644 "$(dirname "$0")/../../LICENSE" "$work/own/usr/share/doc/crema/copyright"
+[ "$2" = amd64 ] && arch=x86_64 || arch=aarch64
+"$(dirname "$0")/../licenses.sh" "$arch-unknown-linux-gnu" >"$work/own/usr/share/doc/crema/third-party-licenses.txt"
 # A new volume gets this owner. Under another user id, a container is in group 0.
 install -d -o 10001 -g 0 -m 0770 "$work/own/var/lib/crema"
 

@@ -37,6 +37,14 @@ expect_files() {
   for file in "$@"; do [ -s "$file" ] || fail "$file is missing"; done
 }
 
+# expect_licenses DIR
+expect_licenses() {
+  local name
+  for name in '^======== tokio v' 'PUC-Rio.  All rights reserved' 'zstd/LICENSE'; do
+    grep -q "$name" "$1/third-party-licenses.txt" || fail "the licenses in $1 lack '$name'"
+  done
+}
+
 # with_old_glibc ARCH COMMAND...: usr/bin/crema runs the program of this archive behind the command.
 with_old_glibc() {
   tar -xzf "$(package "$1-unknown-linux-gnu.tar.gz")" --strip-components=1
@@ -58,20 +66,24 @@ install_from() {
     mkdir usr
     tar -xzf "$(package "$(uname -m)-unknown-linux-gnu.tar.gz")" --strip-components=1 -C usr
     expect_files "${shared[@]}" usr/share/crema/crema.service
+    expect_licenses usr/share/doc/crema
     ;;
   debian)
     dpkg-deb --extract "$(package "$(dpkg --print-architecture).deb")" .
     expect_files "${shared[@]}" etc/crema/crema.toml
+    expect_licenses usr/share/doc/crema
     grep -q '^ExecStart=/usr/bin/crema ' usr/lib/systemd/system/crema.service || fail "the unit starts another program"
     ;;
   wheel)
     cp "$(package "$(uname -m).whl")" .
     python3 -m venv usr
     usr/bin/pip install --quiet --disable-pip-version-check ./*.whl
+    expect_licenses usr/lib/python*/site-packages/crema_cache-*.dist-info/licenses
     ;;
   image)
     skopeo copy --quiet "docker-archive:$(package image-amd64.tar)" oci:image:crema
     umoci unpack --image image:crema bundle
+    expect_licenses bundle/rootfs/usr/share/doc/crema
     wrap "$root/tests/install/container.sh" "$PWD/bundle"
     data=/var/lib/crema
     ENTRYPOINT='sh' usr/bin/crema -ec 'grep " / [^ ]* ro," /proc/mounts; timeout 9 curl --version; getent passwd | grep crema; tar --version' >/dev/null
