@@ -12,9 +12,10 @@ pub(crate) const VERSION: &str = env!("CARGO_PKG_VERSION");
 pub(crate) const COMMIT: &str = env!("CREMA_COMMIT");
 
 /// One for each cluster version from 16 on. Only the last one changes, until its release. A test computes it.
-const FINGERPRINTS: [Fingerprint; 2] = [
+const FINGERPRINTS: [Fingerprint; 3] = [
     Fingerprint { version: 16, hash: 0x79aa_7f3a_5ae8_001e },
     Fingerprint { version: 17, hash: 0xcbaf_c485_2919_b574 },
+    Fingerprint { version: 18, hash: 0x2225_bdc7_efcf_822d },
 ];
 
 /// A hash of the golden files of a cluster version.

@@ -24,13 +24,14 @@
 //! | 15 | leases of followers, and lists of channels between nodes |
 //! | 16 | the changes in `tests/golden/version-16.txt` |
 //! | 17 | the changes in `tests/golden/version-17.txt` |
+//! | 18 | the changes in `tests/golden/version-18.txt` |
 
 use crate::limits::{MAX_ENCODED_BYTES, MAX_VALUE_BYTES, PLAIN_REQUEST_BYTES, PLAIN_VALUE_BYTES};
 use serde::Serialize;
 
 /// The newest cluster version that this program knows. Clients can use only what an operator has finalised. Raise it once
 /// after each release: all changes until the next release share it.
-pub const CLUSTER_VERSION: u32 = 17;
+pub const CLUSTER_VERSION: u32 = 18;
 /// The first one in which INCRBYFLOAT has the precision of Redis.
 pub const EXACT_FLOAT_VERSION: u32 = 4;
 /// The first one in which nodes send each other their reports.
