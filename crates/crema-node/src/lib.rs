@@ -88,6 +88,7 @@ mod setting_names;
 mod settings;
 #[cfg(all(test, feature = "cli"))]
 mod surface;
+mod system;
 #[cfg(test)]
 mod testing;
 mod units;

@@ -1,6 +1,6 @@
 //! How the program gets memory from the system.
 
-use crate::memory::resident;
+use crate::system;
 use crema_shard::Ledger;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -48,7 +48,7 @@ pub(super) fn tune_for_parent() {
 fn restart_with(variables: &[(&str, &str)]) {
     use std::os::unix::process::CommandExt;
     let missing = || variables.iter().copied().filter(|(name, _)| std::env::var_os(name).is_none());
-    let Ok(program) = std::env::current_exe() else { return };
+    let Ok(program) = system::program() else { return };
     if missing().next().is_some() {
         // `exec` returns only on an error. The program then runs with the defaults, and needs more memory.
         let _ = std::process::Command::new(program).args(std::env::args_os().skip(1)).envs(missing()).exec();
@@ -60,7 +60,7 @@ pub(super) async fn follow_size_and_limit() {
     let (mut is_large, mut returning) = (false, None::<std::thread::JoinHandle<()>>);
     loop {
         let is_limited = limited().is_some();
-        is_large = is_large || resident::bytes().is_none_or(|bytes| bytes >= HUGE_PAGES_FROM_BYTES);
+        is_large = is_large || system::resident_bytes().is_none_or(|bytes| bytes >= HUGE_PAGES_FROM_BYTES);
         allow_huge_pages(is_large && !is_limited);
         returning.take_if(|thread| thread.is_finished());
         if is_limited && returning.is_none() && std::env::var_os(DELAY_VARIABLE).is_none_or(|delay| delay != "0") {

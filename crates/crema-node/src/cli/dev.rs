@@ -335,7 +335,7 @@ fn spawn(config: &Config) -> Result<(Child, Arc<AtomicBool>), CliError> {
     use std::os::unix::process::CommandExt;
     let failed =
         |e: std::io::Error| CliError::Failed(format!("cannot start the process of node {}: {e}", config.node_id));
-    let mut command = Command::new(std::env::current_exe().map_err(failed)?);
+    let mut command = Command::new(crate::system::program().map_err(failed)?);
     command.arg("start").args(flags(config)).arg("--stop-with-stdin");
     // The flags of `dev` configure the nodes, not the environment.
     for (name, _) in std::env::vars_os() {

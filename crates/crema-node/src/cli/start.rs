@@ -129,7 +129,7 @@ async fn run_in_child(config: &Config) -> Result<(), CliError> {
     let failed = |e: std::io::Error| CliError::Failed(format!("cannot start the node's process: {e}"));
     let mut signals = Signals::listen()?;
     let mut hangups = signal(SignalKind::hangup()).map_err(cannot_listen)?;
-    let mut command = std::process::Command::new(std::env::current_exe().map_err(failed)?);
+    let mut command = std::process::Command::new(crate::system::program().map_err(failed)?);
     command.args(std::env::args_os().skip(1)).arg("--stop-with-stdin");
     let child = Child::spawn(command).map_err(failed)?;
     let pid = child.pid();
@@ -210,7 +210,7 @@ pub async fn run(args: &StartArgs) -> Result<(), CliError> {
     let logs = crate::cli::logs::start(&config.log, config.log_format).map_err(CliError::Usage)?;
     let mut settings = StartArgs::resolve(&config).map_err(|e| CliError::Usage(e.to_string()))?;
     settings.node.record = args.record.clone().map(|path| RecordOptions { path, limit: args.record_limit.0 });
-    let container = crate::memory::machine::container_bytes().filter(|_| config.max_memory.is_none());
+    let container = crate::system::container_bytes().filter(|_| config.max_memory.is_none());
     settings.node.container_memory = container.map(|bytes| Plan::within(bytes).max_memory.max(LEAST_NODE_MEMORY));
     if settings.node.memory.max_memory > 0 {
         super::allocator::tune_for_limit();

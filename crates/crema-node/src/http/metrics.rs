@@ -11,6 +11,7 @@ use crate::observe::problems::KINDS;
 use crate::observe::report::{type_rows, types_led};
 use crate::peers::PeerStats;
 use crate::resp::FrontConfig;
+use crate::system;
 use crema_core::NodeId;
 use crema_gossip::GossipStats;
 use crema_shard::histogram::{BOUNDS_US, Histogram};
@@ -463,30 +464,17 @@ impl ProcessStats {
 
     fn sample(&self, into: &mut Vec<Sample>) {
         into.push(gauge("uptime_seconds", "Seconds since this node started", self.started.elapsed().as_secs_f64()));
-        let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-        if let Some(bytes) = resident_bytes(&status) {
-            into.push(gauge("process_resident_memory_bytes", "Resident memory of the process", bytes as f64));
+        for (name, help, value) in [
+            ("process_resident_memory_bytes", "Resident memory of the process", system::resident_bytes()),
+            ("process_threads", "Threads of the process", system::threads()),
+            ("process_open_fds", "Open file descriptors of the process", system::open_files()),
+        ] {
+            into.extend(value.map(|value| gauge(name, help, value as f64)));
         }
-        if let Some(n) = status_field(&status, "Threads:").and_then(|v| v.parse::<u64>().ok()) {
-            into.push(gauge("process_threads", "Threads of the process", n as f64));
-        }
-        if let Ok(entries) = std::fs::read_dir("/proc/self/fd") {
-            into.push(gauge("process_open_fds", "Open file descriptors of the process", entries.count() as f64));
-        }
-        let cpu = rustix::time::clock_gettime(rustix::time::ClockId::ProcessCPUTime);
-        let seconds = cpu.tv_sec as f64 + cpu.tv_nsec as f64 / 1e9;
+        let seconds = system::processor_seconds();
         let help = "Processor time of the process, user and system";
         into.push(Sample { name: "process_cpu_seconds", help, labels: Vec::new(), value: Value::Counter(seconds) });
     }
-}
-
-fn status_field<'a>(status: &'a str, field: &str) -> Option<&'a str> {
-    status.lines().find_map(|line| line.strip_prefix(field)).map(str::trim)
-}
-
-/// The unit of `VmRSS` is 1024 bytes.
-fn resident_bytes(status: &str) -> Option<u64> {
-    status_field(status, "VmRSS:")?.strip_suffix("kB")?.trim().parse::<u64>().ok()?.checked_mul(1024)
 }
 
 #[cfg(test)]
@@ -545,14 +533,15 @@ mod tests {
         );
     }
 
-    #[cfg(target_os = "linux")]
     #[test]
     fn process_metrics_are_available() {
         let mut samples = Vec::new();
         ProcessStats::new().sample(&mut samples);
         let value = |name| samples.iter().find(|s| s.name == name).unwrap_or_else(|| panic!("{name}")).value.clone();
-        assert!(matches!(value("process_resident_memory_bytes"), Value::Gauge(b) if b > 100_000.0));
-        assert!(matches!(value("process_open_fds"), Value::Gauge(n) if n >= 1.0));
+        if system::reports_processes() {
+            assert!(matches!(value("process_resident_memory_bytes"), Value::Gauge(b) if b > 100_000.0));
+            assert!(matches!(value("process_open_fds"), Value::Gauge(n) if n >= 1.0));
+        }
         assert!(matches!(value("process_cpu_seconds"), Value::Counter(s) if s > 0.0));
     }
 }

@@ -2,9 +2,9 @@
 
 use crate::driver::client::Client;
 use crate::driver::data_on_disk::BeforeRead;
-use crate::memory::resident;
 use crate::node::memory::CHECK_INTERVAL;
 use crate::resp::FrontConfig;
+use crate::system;
 use crema_core::StateMachine;
 use crema_core::store::CompactionPass;
 use crema_shard::Ledger;
@@ -56,7 +56,7 @@ impl Measure {
 
     /// `limit` is 0 without one.
     fn of(data: u64, others: u64, limit: u64) -> Option<Measure> {
-        let waste = resident::anonymous()?.saturating_sub(data + others);
+        let waste = system::anonymous_bytes()?.saturating_sub(data + others);
         let scale = if limit > 0 { limit } else { data.max(LEAST_SCALE) };
         Some(Measure { data, waste, scale, is_tight: false })
     }
@@ -133,7 +133,7 @@ async fn compact(client: &Client, front: &FrontConfig) {
         let replicas = Vec::from_iter(client.view().own_replicas().map(Arc::downgrade));
         let limit = front.node_memory();
         let is_urgent = limit > 0
-            && resident::anonymous()
+            && system::anonymous_bytes()
                 .is_some_and(|resident| resident + front.client_memory.demand() > limit + PROGRAM_BYTES - limit / 4);
         for replica in replicas {
             while replica.upgrade().is_some_and(|replica| pass.step(&replica.table())) {

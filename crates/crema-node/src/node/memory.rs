@@ -2,8 +2,9 @@
 
 use crate::clock;
 use crate::driver::{DriverHandle, Input};
-use crate::memory::{machine, resident};
+use crate::memory::pool;
 use crate::resp::FrontConfig;
+use crate::system;
 use crema_core::store::Table;
 use crema_shard::limits::WHOLE_SHARE;
 use crema_shard::memory::Pressure;
@@ -14,30 +15,31 @@ use std::time::Duration;
 
 pub(super) const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The pool of a node that keeps no promise for its process. Its clients have so many bytes now.
-pub(super) fn pool(max_memory: u64, of_clients: u64) -> u64 {
-    match max_memory {
-        0 => machine::pool(),
-        _ => Plan { max_memory }.pool_beside(resident::anonymous().unwrap_or(max_memory).saturating_sub(of_clients)),
-    }
-}
-
 /// Follows the present `max_memory`. Only a node that has its process for itself passes its `driver`.
 pub(super) async fn follow(driver: Option<DriverHandle>, front: Arc<FrontConfig>) {
     let (mut changed, ledger) = (front.live.changed.subscribe(), &front.client_memory);
-    let (driver, mut has_changed) = (driver.filter(|_| resident::anonymous().is_some()), false);
+    let is_unguarded = driver.is_some() && system::anonymous_bytes().is_none();
+    let (driver, mut has_changed) = (if is_unguarded { None } else { driver }, false);
+    let resize_pool =
+        |max_memory| ledger.set_limit(pool(max_memory, front.stats.data.bytes.load(Relaxed), ledger.used()));
     loop {
         let max_memory = front.node_memory();
         let pressure = if has_changed { Pressure::after_change(max_memory) } else { Pressure::new(max_memory) };
         has_changed = true;
-        ledger.set_limit(pool(max_memory, ledger.used()));
+        if is_unguarded && max_memory > 0 {
+            tracing::warn!(
+                "the system does not report the memory of this process, so max_memory limits only data and clients, \
+                 and the process can exceed it: mount /proc"
+            );
+        }
+        resize_pool(max_memory);
         let follow = async {
             match &driver {
                 _ if max_memory == 0 => std::future::pending().await,
                 Some(driver) => keep_promise(driver, &front, Plan { max_memory }, pressure).await,
                 None => loop {
                     clock::next_multiple_of(CHECK_INTERVAL).await;
-                    ledger.set_limit(pool(max_memory, ledger.used()));
+                    resize_pool(max_memory);
                 },
             }
         };
@@ -53,7 +55,7 @@ pub(super) async fn follow(driver: Option<DriverHandle>, front: Arc<FrontConfig>
 
 async fn keep_promise(driver: &DriverHandle, front: &FrontConfig, plan: Plan, mut pressure: Pressure) {
     let (ledger, mut sent) = (&front.client_memory, WHOLE_SHARE);
-    let gauge = || resident::anonymous().unwrap_or(0);
+    let gauge = || system::anonymous_bytes().unwrap_or(0);
     ledger.promise(plan, gauge);
     loop {
         let (policy, resident) = (front.memory().eviction, gauge());

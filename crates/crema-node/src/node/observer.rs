@@ -8,7 +8,6 @@ use crate::driver::Input;
 use crate::http::source::{AdminSource, not_ready};
 use crate::import::{PAUSE_LEASE, PAUSE_RENEWAL};
 use crate::key_text::readable;
-use crate::memory::resident;
 use crate::observe::expiry::CertificateExpiry;
 use crate::observe::key_counts::{count_keys, sum_of_counts};
 use crate::observe::overview::{CrossShardLoad, CrossShardScriptRow, Event, EventKind, Point, Process, ShardLoad};
@@ -16,6 +15,7 @@ use crate::observe::problems::{self, Finding, Problems, counted, is_live};
 use crate::observe::report::{Appendix, Report, types_led};
 use crate::resp::FrontConfig;
 use crate::resp::shared::stats::Counts;
+use crate::system;
 use crema_core::job::CrossShardScript;
 use crema_core::state_machine::Removed;
 use crema_core::{MonoTime, NodeId, Now, ShardId};
@@ -49,7 +49,7 @@ pub(super) async fn observe(
     log: Option<Arc<LogStats>>,
     expiry: CertificateExpiry,
 ) {
-    front.stats.data.machine.store(crate::memory::machine::bytes().unwrap_or(0), Relaxed);
+    front.stats.data.machine.store(crate::system::memory_bytes().unwrap_or(0), Relaxed);
     let mut observer = Observer { watch: watch.clone(), front, log, expiry, state: State::default() };
     observer.state.totals.at = clock::mono();
     let text = format!("Node {} has started.", observer.front.node);
@@ -296,7 +296,7 @@ impl Observer {
         let process = Process {
             version: self.front.version.clone(),
             uptime_s: now.mono.since(self.front.started).as_secs(),
-            resident_bytes: resident::bytes().unwrap_or(0),
+            resident_bytes: system::resident_bytes().unwrap_or(0),
             max_memory_bytes: max_memory,
             connections: self.front.stats.connected.load(Relaxed),
             busy_percent: (per_second(totals.busy_nanos - before.busy_nanos) / 10_000_000).min(100) as u8,

@@ -228,7 +228,7 @@ impl Attempt {
             }
         }
         if let Some((name, value)) = limit {
-            let machine = crate::memory::machine::bytes().unwrap_or(u64::MAX);
+            let machine = crate::system::memory_bytes().unwrap_or(u64::MAX);
             let bytes = value.parse::<u64>().ok().map(|bytes| if bytes == 0 { machine } else { bytes });
             if bytes.is_some_and(|bytes| {
                 bytes <= machine

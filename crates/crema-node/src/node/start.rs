@@ -230,7 +230,7 @@ impl Core {
             None => (None, stored.state_dir.map(|dir| Arc::new(Mutex::new(dir)))),
         };
         let log_stats = storage.as_ref().and_then(Storage::log_stats);
-        let clients = Ledger::new(memory::pool(config.memory.max_memory, 0));
+        let clients = Ledger::new(crate::memory::pool(config.memory.max_memory, 0, 0));
         let front = Arc::new(front_config(config, certificates.tls.clone(), clients.clone(), entropy()?));
         front.evaluated.compiler.get_or_init(|| crate::script::compiles);
         let book = Arc::new(Mutex::new(AddressBook::new(config.gossip.auto_add_peers)));

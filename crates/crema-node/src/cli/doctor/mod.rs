@@ -138,7 +138,7 @@ async fn examine_node(args: &DoctorArgs, config: &Config, settings: &Settings, s
     checks.push(machine::open_files(machine::open_file_limit(), config.max_clients as u64));
     checks.push(machine::memory(
         config.max_memory.map(|size| size.0).filter(|bytes| *bytes > 0),
-        crate::memory::machine::bytes(),
+        crate::system::memory_bytes(),
     ));
     checks.extend(machine::disk(config).await);
     checks.extend(seeds::checks(node, security).await);

@@ -177,6 +177,9 @@ fn damage_of_a_checkpoint_is_detected() {
 #[cfg(target_os = "linux")]
 fn backups_accept_a_file_system_that_cannot_sync_directories() {
     let proc = std::path::Path::new("/proc");
+    if !proc.join("self").exists() {
+        return;
+    }
     assert_eq!(crate::disk::sync_dir(proc).unwrap_err().kind(), std::io::ErrorKind::InvalidInput);
     crate::disk::sync_dir_if_supported(proc).unwrap();
     assert!(crate::disk::sync_dir_if_supported(&proc.join("missing")).is_err());

@@ -8,6 +8,7 @@ use crate::observe::key_counts::{KeyCounts, count_keys, sum_of_counts};
 use crate::resp::shared::mode::Appearance;
 use crate::resp::shared::stats::Counts;
 use crate::resp::shared::{ClientInfo, FrontConfig};
+use crate::system::ProcessorTime;
 use crema_core::command::Args;
 use crema_core::version::REDIS_8_VERSION;
 use crema_core::{EvictionPolicy, Now};
@@ -222,7 +223,7 @@ pub(crate) fn text(subject: Subject<'_>, args: Args<'_>) -> String {
     page.line("master_repl_offset", 0);
 
     if page.section("CPU") {
-        let [user, system] = processor_seconds().unwrap_or_default();
+        let ProcessorTime { user, system } = ProcessorTime::now();
         page.line("used_cpu_sys", format_args!("{system:.6}"));
         page.line("used_cpu_user", format_args!("{user:.6}"));
     }
@@ -286,16 +287,6 @@ pub(crate) fn text(subject: Subject<'_>, args: Args<'_>) -> String {
     page.line("crema_nodes", view.nodes.len());
     page.line("crema_placement_epoch", view.epoch);
     page.text
-}
-
-/// The processor time of this process, user and system.
-fn processor_seconds() -> Option<[f64; 2]> {
-    let text = std::fs::read_to_string("/proc/self/stat").ok()?;
-    // The name before the last bracket can contain blanks.
-    let mut fields = text.rsplit_once(')')?.1.split_whitespace().skip(11);
-    let mut seconds =
-        || Some(fields.next()?.parse::<u64>().ok()? as f64 / rustix::param::clock_ticks_per_second() as f64);
-    Some([seconds()?, seconds()?])
 }
 
 #[cfg(test)]
