@@ -137,6 +137,9 @@ mod tests {
 
     #[test]
     fn this_process_has_resident_memory() {
+        if !crema_tests::process::has_proc() {
+            return crema_tests::skip::skip("the memory of servers", "the benchmarks need the /proc of Linux");
+        }
         assert!(usage(vec![std::process::id()]).unwrap().rss_bytes > 100_000);
     }
 }

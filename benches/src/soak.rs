@@ -164,7 +164,7 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     let mut soak = Soak::new(args)?;
     std::thread::sleep(SETTLE);
     for node in 1..=NODES {
-        let status = status(cluster.process(node).node_pid()?).context(format!("node {node} at the start"))?;
+        let status = status(cluster.node_pid(node)?).context(format!("node {node} at the start"))?;
         soak.nodes[node as usize - 1].base = status.resident;
     }
     let addrs: Vec<SocketAddr> = (1..=NODES).map(|node| cluster.addr(node, Use::Redis)).collect();
@@ -286,7 +286,7 @@ impl Soak {
             if let Some(status) = cluster.process(node).ended()? {
                 return Err(Failure::new(format!("node {node} ended: {status}")));
             }
-            let now = status(cluster.process(node).node_pid()?).context(format!("node {node}"))?;
+            let now = status(cluster.node_pid(node)?).context(format!("node {node}"))?;
             let seen = &mut self.nodes[node as usize - 1];
             // `peak` counts since the start of the process. Only a new peak belongs to this phase.
             let high = if now.peak > seen.last.peak || now.peak < seen.last.resident { now.peak } else { now.resident };

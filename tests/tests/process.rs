@@ -56,6 +56,8 @@ mod order;
 mod partial_failures;
 #[path = "process/patterns.rs"]
 mod patterns;
+#[path = "process/platforms.rs"]
+mod platforms;
 #[path = "process/random_operator.rs"]
 mod random_operator;
 #[path = "process/redis.rs"]

@@ -63,7 +63,8 @@ async fn serve(setting: &[String]) -> Outcome {
 }
 
 fn start(setting: &[String]) -> Outcome<Child> {
-    Ok(Command::new(std::env::current_exe()?).args(setting).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?)
+    let this_program = std::env::args_os().next().unwrap_or_default();
+    Ok(Command::new(this_program).args(setting).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?)
 }
 
 fn address_of(shop: &mut Child) -> Outcome<SocketAddr> {

@@ -58,7 +58,8 @@ async fn run_worker(id: NodeId, addrs: &[String]) -> Outcome {
 }
 
 fn start(id: NodeId, addrs: &[String]) -> std::io::Result<Child> {
-    let mut command = Command::new(std::env::current_exe()?);
+    let this_program = std::env::args_os().next().unwrap_or_default();
+    let mut command = Command::new(this_program);
     command.arg(id.to_string()).args(addrs).stdin(Stdio::piped()).stdout(Stdio::piped()).kill_on_drop(true).spawn()
 }
 

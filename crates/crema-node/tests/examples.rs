@@ -10,7 +10,7 @@ const LIMIT: Duration = Duration::from_secs(180);
 
 /// This test is `target/debug/deps/examples-…`, and the examples are in `target/debug/examples/`.
 fn binary(name: &str) -> PathBuf {
-    let this = std::env::current_exe().expect("a test has a path");
+    let this = PathBuf::from(std::env::args_os().next().expect("cargo starts a test by its path"));
     let profile = this.parent().and_then(Path::parent).expect("it lies in deps of a profile");
     profile.join("examples").join(format!("{name}{}", std::env::consts::EXE_SUFFIX))
 }

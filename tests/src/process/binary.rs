@@ -15,13 +15,18 @@ pub fn crema() -> Result<&'static Path> {
     found.as_deref().map_err(|e| Failure::new(e.as_str()))
 }
 
+/// The file of the running program. Without `/proc`, it is the name under which the program was started.
+pub(super) fn this_program() -> PathBuf {
+    std::env::current_exe().unwrap_or_else(|_| std::env::args_os().next().unwrap_or_default().into())
+}
+
 fn find() -> Result<PathBuf> {
     if let Some(path) = std::env::var_os("CREMA_BIN") {
         let path = PathBuf::from(path);
         // Absolute, because nodes run in other directories.
         return path.canonicalize().context(format!("CREMA_BIN {}", path.display()));
     }
-    let exe = std::env::current_exe().context("the path of this program")?;
+    let exe = this_program();
     // Only tests run from this directory.
     if let Some(deps) = exe.parent().filter(|dir| dir.ends_with("deps")) {
         return Ok(deps.with_file_name("crema-under-test"));
@@ -54,7 +59,7 @@ fn executable_in(messages: &str) -> Option<PathBuf> {
 
 /// The cargo profile of this program, and so of the `crema` that it builds.
 pub fn profile() -> String {
-    profile_of(&std::env::current_exe().unwrap_or_default())
+    profile_of(&this_program())
 }
 
 /// The cargo profile of `exe`. `dev` uses the directory `debug`.

@@ -89,21 +89,11 @@ impl Process {
     }
 
     /// Kills the child process of a `crema start`, which is the node. Waits for the end of both.
-    pub fn kill_node(&mut self) -> Result<ExitStatus> {
-        let node = Pid::from_raw(self.node_pid()? as i32).ok_or_else(|| Failure::new("a process has the id 0"))?;
+    pub fn kill_node(&mut self, pid: u32) -> Result<ExitStatus> {
+        let node = Pid::from_raw(pid as i32).ok_or_else(|| Failure::new("a process has the id 0"))?;
         self.signals.push(Signal::KILL);
         kill_process(node, Signal::KILL).context(format!("killing the node of {}", self.name))?;
         self.wait(Duration::from_secs(10))
-    }
-
-    /// The id of the node that this parent process has started.
-    pub fn node_pid(&self) -> Result<u32> {
-        let path = format!("/proc/{0}/task/{0}/children", self.pid());
-        eventually(&format!("the node of {}", self.name), Duration::from_secs(10), || {
-            let children = std::fs::read_to_string(&path).context(&path)?;
-            let node = children.split_whitespace().next().and_then(|pid| pid.parse().ok());
-            node.ok_or_else(|| Failure::new("no child process"))
-        })
     }
 
     /// Kills the process and waits for its end.

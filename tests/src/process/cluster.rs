@@ -3,6 +3,7 @@
 use super::child::Process;
 use super::netns::Network;
 use super::ports::{self, Block, MAX_NODES, Use};
+use super::resp::{Client, Value};
 use super::small_disk::SmallDisk;
 use super::wrong_clock::WrongClock;
 use super::{Context, Failure, Result, Scratch, binary, eventually, http};
@@ -352,13 +353,24 @@ impl Cluster {
         self.flags.iter().any(|flag| flag == WITH_PARENT)
     }
 
+    /// The id of the process that serves, which is not that of its parent.
+    pub fn node_pid(&self, node: u64) -> Result<u32> {
+        let wait = Duration::from_secs(10);
+        eventually(&format!("the process id of node {node}"), wait, || {
+            let info = Client::connect(self.addr(node, Use::Redis), wait).and_then(|mut to| to.call("INFO server"));
+            let Value::Bulk(info) = info.context("INFO")? else { return Err(Failure::new("INFO has failed")) };
+            let pid =
+                String::from_utf8_lossy(&info).lines().find_map(|line| line.strip_prefix("process_id:")?.parse().ok());
+            pid.context_none("INFO has no process_id")
+        })
+    }
+
     /// Kills a node with `kill -9`, but not its parent.
     pub fn kill(&mut self, node: u64) -> Result<()> {
+        let child = if self.with_parents() { Some(self.node_pid(node)?) } else { None };
         let mut process = self.nodes.remove(&node).context_none("the node does not run")?;
-        if !self.with_parents() {
-            return process.kill();
-        }
-        match process.kill_node()? {
+        let Some(child) = child else { return process.kill() };
+        match process.kill_node(child)? {
             // As a shell does.
             status if status.code() == Some(128 + 9) => Ok(()),
             status => Err(Failure::new(format!("the parent of node {node} has returned {status}"))),

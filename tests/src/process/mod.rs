@@ -39,6 +39,11 @@ pub use turn::{expect_no_election, turn, turn_alone};
 use std::fmt;
 use std::time::{Duration, Instant};
 
+/// Whether the system describes its processes in `/proc`. macOS does not.
+pub fn has_proc() -> bool {
+    std::path::Path::new("/proc/self").exists()
+}
+
 /// An error for the reader of a test's output.
 pub struct Failure {
     what: String,

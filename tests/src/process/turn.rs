@@ -43,7 +43,7 @@ fn take(how: FlockOperation) -> Result<Turn> {
 
 /// Waits at most ten minutes.
 fn lock(name: &str, how: FlockOperation) -> Result<File> {
-    let path = std::env::current_exe().context("the path of this program")?.with_file_name(name);
+    let path = super::binary::this_program().with_file_name(name);
     let file = File::options().create(true).append(true).open(&path).context(format!("opening {}", path.display()))?;
     eventually("waiting for other tests", Duration::from_secs(600), || flock(&file, how).context(path.display()))?;
     Ok(file)

@@ -3,7 +3,7 @@
 use super::{SHARDS, client, expect};
 use crema_tests::process::ports::Use;
 use crema_tests::process::resp::{Client, Value};
-use crema_tests::process::{Cluster, Failure, Keeps, cluster, eventually, http, turn};
+use crema_tests::process::{Cluster, Failure, Keeps, cluster, eventually, has_proc, http, turn};
 use crema_tests::surface::pin::{file, pin};
 use serde_json::Value as Json;
 use std::time::Duration;
@@ -27,8 +27,7 @@ fn metrics(cluster: &Cluster) -> Vec<String> {
     let page = containing("\ncrema_keys ", || http::get(cluster.addr(1, Use::Http), "/metrics").unwrap().1);
     let types = page.lines().filter_map(|line| line.strip_prefix("# TYPE "));
     let mut lines: Vec<String> = types.map(|line| line.replace(' ', ": ")).collect();
-    if !cfg!(target_os = "linux") {
-        // They come from /proc.
+    if cfg!(target_os = "linux") && !has_proc() {
         lines.extend(
             ["open_fds", "resident_memory_bytes", "threads"].map(|name| format!("crema_process_{name}: gauge")),
         );

@@ -65,7 +65,7 @@ fn restart_within(cluster: &mut Cluster, max_memory: u64) {
 }
 
 /// A program that runs these commands of the shell, and then becomes `crema`.
-fn crema_after(dir: &Scratch, commands: &str) -> PathBuf {
+pub(super) fn crema_after(dir: &Scratch, commands: &str) -> PathBuf {
     let program = dir.path().join("crema");
     let script = format!("#!/bin/sh\nset -e\n{commands}\nexec {:?} \"$@\"\n", binary::crema().unwrap());
     std::fs::write(&program, script).unwrap();
