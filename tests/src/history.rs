@@ -403,7 +403,7 @@ mod tests {
     }
 
     #[test]
-    fn the_example_in_the_documentation_is_valid() {
+    fn the_example_in_the_manual_is_valid() {
         let document = include_str!("../HISTORIES.md");
         let (_, rest) = document.split_once("```json\n").expect("an example");
         let (example, _) = rest.split_once("```").expect("its end");

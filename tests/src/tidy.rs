@@ -294,8 +294,30 @@ fn no_statement_takes_a_read_lock_twice() {
     }
 }
 
+/// After a change of the manual, `.ci/run` repeats only the tests with that word in their name.
 #[test]
-fn no_retired_word_returns() {
+fn a_test_that_reads_a_page_has_manual_in_its_name() {
+    let reads_page = |code: &str| {
+        let lines = || code.lines().filter(|line| !line.trim_start().starts_with("//"));
+        lines().any(|line| {
+            line.contains(".md\")") && ["include_str!", "join(", "concat!"].iter().any(|way| line.contains(way))
+        })
+    };
+    let mut readers = 0;
+    for path in ["crates", "tests"].iter().flat_map(|path| files(&root().join(path), &[".rs"])) {
+        let (name, code) =
+            (path.strip_prefix(root()).unwrap().display().to_string(), std::fs::read_to_string(&path).unwrap());
+        if reads_page(&code) {
+            let has_name = |line: &str| (line.contains("fn ") || line.contains("mod ")) && line.contains("manual");
+            assert!(name.contains("manual") || code.lines().any(has_name), "{name}");
+            readers += 1;
+        }
+    }
+    assert!(readers >= 6, "only {readers} are found");
+}
+
+#[test]
+fn no_retired_word_returns_to_the_manual_or_the_code() {
     let list = include_str!("../retired-words.txt");
     let words: Vec<(&str, &str)> =
         list.lines().filter(|line| !line.starts_with('#')).filter_map(|line| line.split_once(": ")).collect();

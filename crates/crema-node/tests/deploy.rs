@@ -98,7 +98,7 @@ fn expect_time_to_stop(config: &Config, before_s: u64, killed_after_s: u64) {
 }
 
 #[test]
-fn every_file_parses_and_every_variable_exists() {
+fn every_file_parses_and_every_variable_exists_also_in_the_manual() {
     let known = variables(&sample());
     assert!(known.contains("CREMA_NODE_ID_FROM_HOSTNAME") && known.len() > 20);
     let files = files();
@@ -344,7 +344,7 @@ fn documents_for_users() -> Vec<(String, String)> {
 }
 
 #[test]
-fn every_command_in_the_documents_exists() {
+fn every_command_in_the_manual_exists() {
     let mut commands = 0;
     for (name, text) in documents_for_users() {
         for block in text.split("```").skip(1).step_by(2) {
@@ -366,7 +366,7 @@ fn every_command_in_the_documents_exists() {
 }
 
 #[test]
-fn every_file_is_described() {
+fn the_manual_describes_every_file() {
     let readme = text("README.md");
     for name in files().iter().filter(|name| name.ends_with(".yaml") || name.contains("systemd/")) {
         let file = Path::new(name).file_name().and_then(|n| n.to_str()).expect("a name");

@@ -1,8 +1,8 @@
 //! Short tests of real clusters, also through failovers. `../process.rs` has the other tests with real processes.
 
 mod blocking;
-mod documents;
 mod leases;
+mod manual;
 mod messages;
 mod recovery;
 mod replay;

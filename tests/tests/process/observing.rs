@@ -14,7 +14,6 @@ use std::process::Command;
 use std::time::Duration;
 
 const PATIENCE: Duration = Duration::from_secs(30);
-const MONITORING: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/monitoring");
 
 /// Waits until the overview of node 1 fulfils a condition.
 fn shows(cluster: &Cluster, what: &str, mut holds: impl FnMut(&Json) -> bool) {
@@ -61,45 +60,6 @@ fn one_node_shows_the_load_and_the_problems_of_all() {
     cluster.restart(3).unwrap();
     shows(&cluster, "its return", |overview| !is_down(overview) && overview["nodes"][2]["state"] == "ready");
     assert!(cluster.process(1).stderr().contains("Node 3 does not answer"));
-}
-
-#[test]
-fn dashboard_alerts_and_documents_name_only_metrics_that_exist() {
-    let _turn = turn().unwrap();
-    let cluster = Cluster::ready_keeping(Keeps::Disk, 1, 2, &[]).unwrap();
-    client(&cluster, 1).words(&["EVAL", "redis.call(\"mget\", 'a', 'b')\n", "0"]).unwrap();
-    shows(&cluster, "the script", |overview| overview["wide"]["scripts"][0].is_object());
-    let page = metrics(&cluster);
-    let words = |text: &str| -> BTreeSet<String> {
-        let all = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
-        all.filter(|word| word.starts_with("crema_") && *word != "crema_node").map(str::to_owned).collect()
-    };
-    let (existing, mut named) = (words(&page), 0);
-    let folders =
-        ["", "/../../docs/troubleshooting"].map(|rest| std::fs::read_dir(format!("{MONITORING}{rest}")).unwrap());
-    let files = folders.into_iter().flatten().map(|entry| entry.unwrap().path());
-    for file in files.chain([format!("{MONITORING}/../../docs/observing.md").into()]) {
-        let text = std::fs::read_to_string(&file).unwrap();
-        for name in words(&text) {
-            let fits = |metric: &String| *metric == name || name.ends_with('_') && metric.starts_with(&name);
-            assert!(existing.iter().any(fits), "{name} in {}", file.display());
-            named += 1;
-        }
-        for (kind, _) in text.split("kind=\"").skip(1).filter_map(|rest| rest.split_once('"')) {
-            assert!(page.contains(&format!("kind=\"{kind}\"")), "{kind} in {}", file.display());
-        }
-    }
-    assert!(named > 50, "only {named} names were found");
-
-    let saved = cluster.scratch().path().join("metrics");
-    std::fs::write(&saved, page).unwrap();
-    for check in ["check metrics", "check rules alerts.yaml", "test rules alerts_test.yaml"] {
-        let page = std::fs::File::open(&saved).unwrap();
-        match Command::new("promtool").args(check.split(' ')).current_dir(MONITORING).stdin(page).output() {
-            Ok(output) => assert!(output.status.success(), "promtool {check}: {output:?}"),
-            Err(reason) => skip(&format!("promtool {check}"), reason),
-        }
-    }
 }
 
 #[test]

@@ -127,7 +127,7 @@ fn reports_of_all_nodes_are_combined() {
 }
 
 #[test]
-fn each_kind_of_problem_has_a_page() {
+fn each_kind_of_problem_has_a_page_in_the_manual() {
     let pages = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/troubleshooting");
     let index = std::fs::read_to_string(pages.join("README.md")).unwrap();
     for page in KINDS.map(|kind| format!("{}.md", kind.name)) {

@@ -1,11 +1,11 @@
 //! Checks the commands and outputs in the README.
 
-use super::{REPLY, ready_dev};
+use crate::{REPLY, ready_dev};
 use crema_tests::process::ports::{self, Use};
 use crema_tests::process::resp::{Client, Value};
 use crema_tests::process::{Scratch, turn};
 
-const README: &str = include_str!("../../../README.md");
+const README: &str = include_str!("../../../../README.md");
 
 /// Formats a reply like `redis-cli`.
 fn printed(reply: &Value) -> String {

@@ -1,0 +1,5 @@
+//! Compares the manual with real nodes.
+
+mod commands;
+mod metrics;
+mod readme;
