@@ -158,6 +158,9 @@ mod tests {
 
     #[test]
     fn an_exported_history_is_judged_like_the_original() {
+        if !crate::cases::is_full() {
+            return;
+        }
         let mut world = checked(Options::default());
         let mut load = Workload::new(&mut world, Rng::new(11), false, crate::sim::limits::Limits::REAL);
         let until = 8 * S;

@@ -4,6 +4,9 @@
 //! benchmarks. Both write a `history` for the checkers.
 
 #[cfg(test)]
+#[path = "../../crates/crema-core/src/cases.rs"]
+mod cases;
+#[cfg(test)]
 mod cell_model;
 pub mod check_cli;
 pub mod compare;
@@ -35,10 +38,10 @@ pub mod upgrade_cli;
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// Tests the examples in the documents.
+/// Tests the examples in the manual.
 #[cfg(doctest)]
 #[doc = include_str!("../../README.md")]
 #[doc = include_str!("../../docs/embedding.md")]
 #[doc = include_str!("../../docs/json.md")]
 #[doc = include_str!("../../docs/search.md")]
-pub struct Examples;
+pub mod manual {}

@@ -28,6 +28,8 @@ pub mod syntax;
 pub mod value;
 
 #[cfg(test)]
+mod cases;
+#[cfg(test)]
 mod tests;
 
 pub use base::{error, glob, ids, key, limits, mutant, shortest, slot, task, time, version, wire};

@@ -462,6 +462,8 @@ fn step() -> impl Strategy<Value = Step> {
 }
 
 proptest! {
+    #![proptest_config(ProptestConfig::with_cases(crate::cases::few_or_all(24, 256)))]
+
     /// Compares with a map with deadlines, and two replicas with each other after each entry.
     #[test]
     fn random_sequences_agree_with_a_model_and_between_replicas(steps in proptest::collection::vec(step(), 1..200)) {

@@ -52,6 +52,9 @@
 
 mod backup;
 mod byte_size;
+#[cfg(test)]
+#[path = "../../crema-core/src/cases.rs"]
+mod cases;
 #[cfg(feature = "cli")]
 pub mod cli;
 mod cli_error;

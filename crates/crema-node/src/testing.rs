@@ -27,11 +27,6 @@ pub(crate) fn pace_clock() {
     PACED_SINCE.set(Some((Instant::now(), SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970"))));
 }
 
-/// The number of cases for a test with many: `all` if the variable `FULL_TESTS` is set, as in `.ci/run`.
-pub(crate) fn few_or_all(few: u64, all: u64) -> u64 {
-    if std::env::var_os("FULL_TESTS").is_some_and(|value| !value.is_empty()) { all } else { few }
-}
-
 /// `None` on the real clock.
 pub(crate) fn paced_now() -> Option<Now> {
     let (began, wall) = PACED_SINCE.get()?;

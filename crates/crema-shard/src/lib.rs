@@ -28,6 +28,9 @@
 
 mod attendance;
 mod backup;
+#[cfg(test)]
+#[path = "../../crema-core/src/cases.rs"]
+mod cases;
 pub mod client;
 pub mod cluster;
 pub mod compat;

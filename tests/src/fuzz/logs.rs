@@ -123,7 +123,7 @@ fn the_latest_log_times_cause_no_overflow() {
 
 #[test]
 fn a_snapshot_keeps_the_effects_of_operations_that_are_newer_than_their_log() {
-    for log in LOGS.iter() {
+    for log in LOGS.iter().take(crate::cases::few_or_all(2, usize::MAX)) {
         let mut shard = shard::empty();
         for step in log {
             let is_version = matches!(decode_entry(&step.entry).unwrap().body, EntryBody::UseVersion(_));

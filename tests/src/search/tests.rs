@@ -135,7 +135,9 @@ fn query(rng: &mut Rng) -> String {
 
 #[test]
 fn an_index_equals_the_oracle_through_writes_expiry_transactions_splits_and_merges() {
-    for (seed, keys, metric) in [(1, 30, "l2"), (2, 120, "cosine"), (3, 600, "ip")] {
+    for (seed, keys, metric) in
+        [(1, 30, "l2"), (2, 120, "cosine"), (3, 600, "ip")].into_iter().take(crate::cases::few_or_all(1, 3))
+    {
         let (rng, mut shards, mut model, mut found) = (&mut Rng::new(seed), Shards::default(), Shards::default(), 0);
         let create = format!(
             "ft.create i prefix 1 d schema a text b text weight 2.5 nostem tag tag n numeric indexmissing at geo \
@@ -210,6 +212,9 @@ fn long_searches_keep_their_moments_whichever_ends_first() {
 
 #[test]
 fn sketches_find_neighbours_far_from_the_origin_and_the_memory_returns() {
+    if !crate::cases::is_full() {
+        return;
+    }
     let (rng, mut shards) = (&mut Rng::new(1), Shards::default());
     let centres = Vec::from_iter((0..50).map(|_| [(); 256].map(|()| 5_000 + rng.below(100))));
     let mut near =

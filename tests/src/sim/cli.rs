@@ -312,6 +312,9 @@ mod tests {
 
     #[test]
     fn the_last_line_does_not_depend_on_the_number_of_threads() {
+        if !crate::cases::is_full() {
+            return;
+        }
         let last = |jobs: &str| {
             let mut out = Vec::new();
             let line = format!("--seeds 3 --seed 1 --nodes 3 --shards 1 --faults transfer --jobs {jobs}");

@@ -390,8 +390,10 @@ mod tests {
     /// `sim --mutants` runs the others.
     #[test]
     fn quick_mutants_are_caught() {
-        let quick = HUNTS.iter().filter(|h| h.within <= 20);
-        for hunt in quick.take(if crate::seeds::is_full() { usize::MAX } else { 1 }) {
+        if !crate::cases::is_full() {
+            return;
+        }
+        for hunt in HUNTS.iter().filter(|h| h.within <= 20) {
             let caught = hunt.run(pool::default_jobs());
             assert!(caught.is_some(), "{} survives {} seeds", hunt.name, hunt.within);
         }

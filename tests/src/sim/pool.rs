@@ -53,6 +53,9 @@ mod tests {
 
     #[test]
     fn reports_arrive_in_order_until_the_caller_stops() {
+        if !crate::cases::is_full() {
+            return;
+        }
         let plan = |seed| Plan {
             seed,
             nodes: Some(3),

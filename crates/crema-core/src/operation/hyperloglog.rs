@@ -424,6 +424,9 @@ mod tests {
 
     #[test]
     fn one_command_reads_a_bounded_number() {
+        if !crate::cases::is_full() {
+            return;
+        }
         let mut shard = Shard::new();
         shard.run(&format!("pfadd k{}", String::from_iter((0..3_000).map(|element| format!(" e{element}")))));
         let (once, mut times) = (shard.run("pfcount k"), |times| shard.run(&format!("pfcount{}", " k".repeat(times))));

@@ -231,7 +231,7 @@ fn removing_entries_remove_the_named_records_or_only_expired_ones() {
 
 #[test]
 fn the_search_for_expired_keys_finds_all_of_them_and_no_other() {
-    for seed in 1..9u64 {
+    for seed in 1..crate::cases::few_or_all(3, 9u64) {
         let mut rng = seed * 0x9E37_79B9;
         let mut below = move |n: u64| {
             rng ^= rng << 13;

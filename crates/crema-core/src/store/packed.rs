@@ -216,7 +216,9 @@ mod tests {
 
     #[test]
     fn the_table_behaves_like_a_map() {
-        for (seed, spread) in [(1u64, true), (2, true), (3, false), (4, true)] {
+        for (seed, spread) in
+            [(1u64, true), (3, false), (2, true), (4, true)].into_iter().take(crate::cases::few_or_all(2, 4))
+        {
             let (mut t, mut model, mut rng) = (Packed::default(), BTreeMap::new(), seed);
             let keys = if spread { 2000 } else { 60 };
             for step in 0..60_000u64 {

@@ -170,7 +170,7 @@ fn walk_on(w: &mut TableWriter, seen: &mut BTreeSet<(u8, Vec<u8>)>) -> bool {
 
 #[test]
 fn a_walk_shows_flushed_keys_but_no_later_ones() {
-    for steps in [0, 3, 7, 14] {
+    for steps in [3, 0, 7, 14].into_iter().take(crate::cases::few_or_all(1, 4)) {
         for flushed in [Some(0), Some(1), Some(2), None] {
             let (mut w, expected, mut seen) = walked(steps);
             for round in 0..2 {
@@ -315,7 +315,7 @@ fn scan_all(
 
 #[test]
 fn a_scan_finds_every_key_while_segments_split_and_others_go() {
-    for seed in 0..4u32 {
+    for seed in crate::cases::few_or_all(2..4, 0..4u32) {
         let mut w = TableWriter::new(ALL, u64::from(seed));
         let stable: BTreeSet<Vec<u8>> =
             (0..3000).map(name).chain((0..2000).map(|i| format!("spread {i}").into_bytes())).collect();

@@ -482,7 +482,7 @@ async fn a_flood_of_reads_does_not_block_other_tasks() {
     let mut replies = stream.try_clone().unwrap();
     // The client has its own threads. The server shares one thread with this test.
     let line = b"GET a\r\n";
-    let total = 500_000;
+    let total = crate::cases::few_or_all(100_000, 500_000);
     let sender = std::thread::spawn(move || {
         std::io::Write::write_all(&mut stream, &line.repeat(total)).unwrap();
         stream.shutdown(std::net::Shutdown::Write).unwrap();

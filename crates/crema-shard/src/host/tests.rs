@@ -251,7 +251,7 @@ fn writes_before_the_registration_stay_within_the_memory_limit() {
 
 #[test]
 fn nodes_find_unknown_leaders_without_gossip() {
-    let mut net = Net::new(5, ASKED_AT_ONCE as u32 + 500);
+    let mut net = Net::new(5, crate::cases::few_or_all(50, ASKED_AT_ONCE as u32 + 500));
     let leaders_known = |net: &Net| {
         let led = |h: &Host| {
             let led = h.replicas().iter().map(|r| (r.shard(), r.leadership())).filter(|(_, l)| l.leads);

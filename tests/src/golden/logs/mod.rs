@@ -99,7 +99,7 @@ fn replay_version(version: u32) -> Vec<Step> {
 #[test]
 fn logs_of_earlier_versions_replay_the_same() {
     let versions = FIRST_RECORDED_VERSION..CLUSTER_VERSION;
-    for version in versions.filter(|version| *version == FIRST_RECORDED_VERSION || crate::seeds::is_full()) {
+    for version in versions.filter(|version| crate::cases::few_or_all(*version == FIRST_RECORDED_VERSION, true)) {
         assert!(replay_version(version).len() > 700, "logs of version {version} are missing");
     }
 }

@@ -140,7 +140,7 @@ fn a_value_is_copied_if_its_own_request_has_changed_it_or_the_nodes_differ() {
 
 #[test]
 fn any_node_or_all_disks_can_stop_at_any_moment() {
-    for step in (0..120).step_by(if crate::seeds::is_full() { 1 } else { 7 }) {
+    for step in (0..120).step_by(crate::cases::few_or_all(7, 1)) {
         let is_durable = step % 2 == 1;
         let mut s = filled(Options { durable: step % 2 * 1_000, ..on_disk(step) });
         let victim = NodeId(1 + step % 3);
@@ -387,7 +387,7 @@ fn move_under_faults(seed: u64) -> u64 {
 #[test]
 fn a_value_that_moves_all_the_time_survives_random_faults() {
     let number = |name, usual| std::env::var(name).map_or(usual, |text| text.parse().unwrap());
-    let (first, seeds): (u64, u64) = (number("CREMA_SEED", 0), number("CREMA_SEEDS", crate::seeds::few_or_all(4, 16)));
+    let (first, seeds): (u64, u64) = (number("CREMA_SEED", 0), number("CREMA_SEEDS", crate::cases::few_or_all(4, 16)));
     let met: u64 = (first..first + seeds).inspect(|seed| eprintln!("seed {seed}")).map(move_under_faults).sum();
     assert!(met > 3 * seeds, "only {met} faults have met an offer");
 }

@@ -475,7 +475,7 @@ fn applied(w: &World, node: NodeId, key: &str) -> u64 {
 /// Lost shards are at least as new as any remaining replica. Other shards keep every acknowledged write.
 #[test]
 fn a_cluster_recovers_from_any_loss_of_a_majority() {
-    for seed in crate::seeds::seeds(0..crate::seeds::few_or_all(6, 60)) {
+    for seed in crate::seeds::seeds(0..crate::cases::few_or_all(6, 60)) {
         let result = std::panic::catch_unwind(|| lose_and_recover(seed));
         assert!(result.is_ok(), "CREMA_SEED={seed}");
     }

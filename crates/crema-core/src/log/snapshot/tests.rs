@@ -134,7 +134,7 @@ fn take_all(r: &mut Rig, max_bytes: usize, mut between: impl FnMut(&mut Rig)) ->
 
 #[test]
 fn later_writes_do_not_change_a_snapshot() {
-    for seed in 1..=24 {
+    for seed in 1..=crate::cases::few_or_all(2, 24) {
         let mut rng = Random(seed * 0x9E37_79B9);
         let mut r = Rig::new();
         let keys = [30, 900, 4000, 12_000][seed as usize % 4];
@@ -205,7 +205,7 @@ fn kept_answers_and_the_order_of_use_travel() {
 
 #[test]
 fn an_abandoned_snapshot_leaves_the_next_one_whole() {
-    for seed in 1..=12 {
+    for seed in 1..=crate::cases::few_or_all(3, 12) {
         let mut rng = Random(seed * 0x9E37_79B9);
         let mut r = Rig::new();
         for i in 0..12_000 {
@@ -350,14 +350,14 @@ fn small() -> Vec<Bytes> {
 fn every_flipped_bit_and_every_cut_is_found() {
     let chunks = small();
     for (i, chunk) in chunks.iter().enumerate() {
-        for bit in 0..chunk.len() * 8 {
+        for bit in (0..chunk.len() * 8).step_by(crate::cases::few_or_all(23, 1)) {
             let mut bad = chunk.to_vec();
             bad[bit / 8] ^= 1 << (bit % 8);
             let mut chunks = chunks.clone();
             chunks[i] = Bytes::from(bad);
             assert!(restore(&chunks).is_err(), "chunk {i}, bit {bit}");
         }
-        for len in 0..chunk.len() {
+        for len in (0..chunk.len()).step_by(crate::cases::few_or_all(3, 1)) {
             let mut chunks = chunks.clone();
             chunks[i].truncate(len);
             assert!(restore(&chunks).is_err(), "chunk {i} cut to {len}");

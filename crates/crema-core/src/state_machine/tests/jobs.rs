@@ -154,6 +154,8 @@ fn line() -> impl Strategy<Value = String> {
 }
 
 proptest! {
+    #![proptest_config(ProptestConfig::with_cases(crate::cases::few_or_all(64, 256)))]
+
     #[test]
     fn scripts_see_and_write_the_same_as_single_commands(
         jobs in prop::collection::vec(prop::collection::vec(prop::collection::vec(line(), 1..5), 1..8), 1..6),

@@ -80,7 +80,7 @@ fn with_all_kinds() -> Rig {
 
 #[test]
 fn each_limit_at_each_position_refuses_the_whole_transaction_or_script() {
-    [12, 13].into_iter().for_each(each_limit_refuses_all);
+    crate::cases::few_or_all(13..=13, 12..=13).for_each(each_limit_refuses_all);
 }
 
 fn each_limit_refuses_all(version: u32) {

@@ -234,7 +234,7 @@ fn model(state: &mut Stored, now: u64, db: u8, name: &[u8], op: &Owned) -> Reply
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 400, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: crate::cases::few_or_all(40, 400), ..ProptestConfig::default() })]
     #[test]
     fn agrees_with_a_simple_model_and_with_a_second_replica(steps in proptest::collection::vec(step(), 1..120)) {
         let mut r = Rig::new();

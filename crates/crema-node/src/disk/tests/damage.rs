@@ -13,7 +13,7 @@ fn truncation_of_the_last_file_never_hides_the_loss_of_synced_writes() {
     let last = parse(&whole, first_write(&file)..u64::MAX).pop().unwrap();
     let last_entries = last.entries.unwrap();
     let copy = scratch();
-    let from = whole.len().saturating_sub(crate::testing::few_or_all(512, 4096) as usize);
+    let from = whole.len().saturating_sub(crate::cases::few_or_all(512, 4096));
     for len in from..=whole.len() {
         let at = copy.path().join(len.to_string());
         copy_dir(dir.path(), &at);

@@ -313,8 +313,10 @@ fn the_same_seed_gives_the_same_run() {
 fn failures_reach_the_test_with_a_clear_message() {
     let text = failure_of(|| Simulation::new(1).run(|_| async { panic!("my assertion") }));
     assert_eq!(text, "my assertion");
-    let text = failure_of(|| Simulation::new(1).run(|_| std::future::pending()));
-    assert!(text.contains("did not end within 600s"), "{text}");
+    if crate::cases::is_full() {
+        let text = failure_of(|| Simulation::new(1).run(|_| std::future::pending()));
+        assert!(text.contains("did not end within 600s"), "{text}");
+    }
     let text = failure_of(|| {
         Simulation::new(1).run(|_| async {
             loop {
@@ -331,7 +333,7 @@ fn failures_reach_the_test_with_a_clear_message() {
 /// The world panics if a node reports an error that these faults cannot cause.
 #[test]
 fn any_order_of_faults_can_be_simulated() {
-    for seed in 1..=10 {
+    for seed in 1..=crate::cases::few_or_all(2, 10) {
         let mut rng = Rng::new(seed);
         let simulation = Simulation::new(seed).nodes(rng.range(1, 5)).gateways(rng.range(0, 1)).shards(2);
         let simulation = if rng.permille(500) { simulation.with_disks() } else { simulation };

@@ -131,7 +131,7 @@ fn cross_shard_requests_merge_all_shards_within_ten_seconds_unless_the_data_need
     for (nodes, bytes_per_slot, after) in [(3, 200_000, 1), (5, 1_000, 1), (5, 100_000, 5)] {
         let mut cluster = Cluster { bytes_per_slot, ..Cluster::new(nodes, nodes as u32) };
         assert_eq!(cluster.run(8, |_| cross_shard()), after, "{nodes} nodes");
-        assert_eq!(cluster.run(10_000, |_| cross_shard()), after, "{nodes} nodes");
+        assert_eq!(cluster.run(crate::cases::few_or_all(1_000, 10_000), |_| cross_shard()), after, "{nodes} nodes");
     }
 }
 
@@ -139,7 +139,7 @@ fn cross_shard_requests_merge_all_shards_within_ten_seconds_unless_the_data_need
 fn a_load_that_changes_back_and_forth_does_not_make_shards_flap() {
     for (period, most) in [(5, 2), (60, 2), (500, 2), (900, 6), (3_000, 14)] {
         let mut cluster = Cluster::new(3, 3);
-        for _ in 0..43_200 / period {
+        for _ in 0..crate::cases::few_or_all(3_000, 43_200) / period {
             cluster.run(period, |_| cross_shard());
             // Each sample costs time in each of the 432,000 seconds.
             cluster.run(period, |_| requests([(100, 100), (8_000, 8_000), (16_000, 16_000)]));

@@ -195,6 +195,9 @@ fn a_waiter_pops_only_from_the_ready_key() {
 
 #[test]
 fn a_large_pop_that_has_waited_takes_all_and_gives_it_back() {
+    if !crate::cases::is_full() {
+        return;
+    }
     let mut shard = Shard::new();
     shard.with_waiters(["bzmpop 0 1 z min count 1000000"]);
     shard.run(&format!("zadd z{}", String::from_iter((0..100_000).map(|n| format!(" {n} {n}")))));

@@ -133,6 +133,9 @@ fn duplicates_nan_and_empty_collections_change_nothing() {
 
 #[test]
 fn a_large_payload_gives_the_collection_of_single_insertions() {
+    if !crate::cases::is_full() {
+        return;
+    }
     let time = EntryTime::new(LogTime(1), 0);
     let before_sorting = LogVersion::for_cluster(crate::version::LARGE_VERSION - 1);
     for code in [HASH, SET, SORTED_SET] {

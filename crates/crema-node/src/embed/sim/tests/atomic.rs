@@ -61,7 +61,7 @@ fn a_batch_that_needs_a_lost_shard_changes_nothing() {
 
 #[test]
 fn transfers_keep_their_sum_while_nodes_die() {
-    for seed in 0..4 {
+    for seed in 0..crate::cases::few_or_all(1, 4) {
         Simulation::new(seed).nodes(5).shards(8).with_disks().run(|cluster| async move {
             let open = ACCOUNTS.into_iter().fold(cluster.cache(1).atomic(), |batch, account| batch.put(account, "100"));
             assert!(open.commit().await.unwrap());

@@ -66,7 +66,7 @@ async fn work(cache: DistributedCache, holds: Holds, pauses: Vec<u64>, is_wanted
 
 #[test]
 fn a_lock_has_one_holder_while_nodes_fail() {
-    for seed in 1..=crate::testing::few_or_all(2, 12) {
+    for seed in 1..=crate::cases::few_or_all(1, 12) {
         Simulation::new(seed).nodes(NODES).run(|cluster| async move {
             let mut rng = Rng::new(seed);
             let (holds, wanted) = (Holds::default(), Arc::new(()));
@@ -136,7 +136,7 @@ async fn follow(cache: DistributedCache, mut watch: crate::Watch, copy: Arc<Mute
 
 #[test]
 fn a_copy_that_follows_a_watch_is_complete_although_nodes_fail() {
-    for seed in 1..=crate::testing::few_or_all(2, 12) {
+    for seed in 1..=crate::cases::few_or_all(1, 12) {
         Simulation::new(seed).nodes(NODES).run(|cluster| async move {
             let mut rng = Rng::new(seed);
             let cache = cluster.cache(1);
