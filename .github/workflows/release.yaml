@@ -38,6 +38,7 @@ jobs:
   macos:
     needs: name
     strategy:
+      fail-fast: false
       matrix:
         runner: [macos-15, macos-15-intel]
     runs-on: ${{ matrix.runner }}
@@ -53,8 +54,24 @@ jobs:
             target/files/*-darwin.tar.gz
             target/files/*.whl
 
+  macos-tests:
+    needs: name
+    strategy:
+      fail-fast: false
+      matrix:
+        runner: [macos-15, macos-15-intel]
+    runs-on: ${{ matrix.runner }}
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v5
+        with: { ref: "${{ needs.name.outputs.commit }}" }
+      # With CI, a test fails if it lacks a program that only .ci/install provides.
+      - run: env -u CI cargo test --workspace --locked --no-fail-fast
+
   draft:
     needs: [name, linux, macos]
+    # A failure on macOS leaves out only its own files.
+    if: ${{ !cancelled() && needs.linux.result == 'success' }}
     runs-on: ubuntu-24.04
     permissions:
       contents: write
