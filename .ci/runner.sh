@@ -7,12 +7,16 @@
 #   prepare NAME   builds what the part needs; this does not count towards its time
 #   inputs NAME    prints the files on which the result depends, as pathspecs of git, one on each line
 #   first, beside, last   arrays with the names of the parts. `beside` runs beside `first`, with the lowest priority.
+#   selection      optional: the argument by which the script has chosen these arrays
 #   limit_minutes  the longest time of a part
 #   install        an array with the command that installs the programs which the parts need
 #
 # Then it calls `main "$@"`. Results and logs are in target/checks/SCRIPT, under the hash of each part's files.
 
 # shellcheck disable=SC2154 # The script that sources this file sets those variables.
+
+# Otherwise a failure of git would give all inputs the same hash.
+shopt -s inherit_errexit
 
 target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
 script=.ci/${0##*/}
@@ -54,7 +58,7 @@ record() {
 # The inputs that are no files: the compiler, and the variables that change what a part does.
 settings() {
   rustc --version
-  env | grep -E '^(TIMES|SEED|VALKEY|RUSTFLAGS|RUST_TEST_THREADS|CREMA_[A-Z_]+)=' | sort || true
+  env | grep -E '^(CI|TIMES|SEED|VALKEY|RUSTFLAGS|RUST_TEST_THREADS|CREMA_[A-Z_]+)=' | sort || true
 }
 
 # run_part NAME: writes the line "RESULT|SECONDS|TIMES" to the part's result.
@@ -67,10 +71,9 @@ run_part() {
   fi
   printf '\n==> %s (at %d s)\n' "$name" "$began"
   rm -f "$file".*
-  if in_background "$file.log" "$script" --prepare "$name"; then
+  if logged "$file.log" 0 "$script" --prepare "$name"; then
     began=$SECONDS
-    # `timeout` ends the part's whole process group.
-    in_background "$file.log" timeout "${limit_minutes}m" "$script" --only "$name" || code=$?
+    logged "$file.log" "${limit_minutes}m" "$script" --only "$name" || code=$?
     case $code in
     0) result=ok ;;
     124) result='FAILED: too slow' ;;
@@ -88,21 +91,27 @@ run_part() {
   echo "$name|$result|$((SECONDS - began))|$file.log" >>"$work/results"
 }
 
-# in_background LOG COMMAND...: runs the command in a process group of its own, which ends when this process is stopped.
-in_background() {
-  local code=0
-  set -m
-  (set -o pipefail && "${@:2}" 2>&1 | tee -a "$1") </dev/null 3>&- &
-  set +m
+# logged LOG LIMIT COMMAND...: runs the command, shows its output, and then ends the processes that it has left.
+# The limit 0 is none.
+logged() {
+  local code=0 from shower
+  touch "$1"
+  from=$(stat --format %s "$1")
+  # `timeout` leads a process group of its own.
+  timeout "${@:2}" </dev/null >>"$1" 2>&1 3>&- &
   running=$!
+  tail --follow --sleep-interval 0.1 --pid "$running" --bytes "+$((from + 1))" "$1" &
+  shower=$!
   wait "$running" || code=$?
+  kill -- "-$running" 2>/dev/null || true
   running=
+  wait "$shower"
   return $code
 }
 
 # Ends all that this process has started.
 stop() {
-  [ -z "$running" ] || pkill -TERM --pgroup "$running" || true
+  [ -z "$running" ] || kill -- "-$running" 2>/dev/null || true
   [ -z "$second_line" ] || kill "$second_line" 2>/dev/null || true
   exit 130
 }
@@ -164,6 +173,7 @@ main() {
     ;;
   -h | --help)
     sed -nE '1d; /^#/!q; s/^# ?//p' "$script"
+    printf '\nParts: %s\n' "${all[*]}"
     exit
     ;;
   esac
@@ -171,7 +181,7 @@ main() {
   for name in "$@"; do
     if [ "$name" = --again ]; then
       again=yes
-    else
+    elif [ "$name" != "${selection:-}" ]; then
       has "$name" "${all[@]}" || refuse "unknown part $name. Use some of: ${all[*]}"
       chosen+=("$name")
     fi

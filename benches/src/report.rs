@@ -90,7 +90,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_new_page_has_all_sections_and_no_results() {
+    fn a_new_page_of_the_manual_has_all_sections_and_no_results() {
         let page = read(&Path::new(PAGE).with_file_name("absent.md")).unwrap();
         assert_eq!(page.text().matches("Not measured yet.").count(), SECTIONS.len());
         assert!(page.text().contains("All results: not measured yet."));

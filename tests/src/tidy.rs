@@ -304,7 +304,7 @@ fn a_test_that_reads_a_page_has_manual_in_its_name() {
         })
     };
     let mut readers = 0;
-    for path in ["crates", "tests"].iter().flat_map(|path| files(&root().join(path), &[".rs"])) {
+    for path in ["crates", "tests", "benches"].iter().flat_map(|path| files(&root().join(path), &[".rs"])) {
         let (name, code) =
             (path.strip_prefix(root()).unwrap().display().to_string(), std::fs::read_to_string(&path).unwrap());
         if reads_page(&code) {

@@ -8,7 +8,7 @@ use crema_shard::memory::plan::{PROGRAM_BYTES, Plan, pool_of_machine};
 /// Counts as the memory of a machine whose system does not report it.
 const UNKNOWN_MACHINE: u64 = 1 << 30;
 
-/// The pool of a node that keeps no promise for its process. Its data and its clients have so many bytes now.
+/// The pool of a node that keeps no promise for its process. `of_data` and `of_clients` are the bytes in use.
 pub(crate) fn pool(max_memory: u64, of_data: u64, of_clients: u64) -> u64 {
     if max_memory == 0 {
         return pool_of_machine(system::memory_bytes().unwrap_or(UNKNOWN_MACHINE));

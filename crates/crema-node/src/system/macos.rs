@@ -32,7 +32,7 @@ pub(crate) fn open_files() -> Option<u64> {
     Some(std::fs::read_dir("/dev/fd").ok()?.count() as u64)
 }
 
-/// The unit of these times depends on the processor, so they only divide the sum.
+/// The unit of these times depends on the processor, so we use only their ratio.
 pub(super) fn processor_time() -> Option<ProcessorTime> {
     let usage = usage()?;
     let unit = super::processor_seconds() / (usage.ri_user_time + usage.ri_system_time).max(1) as f64;

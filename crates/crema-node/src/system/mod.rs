@@ -1,6 +1,7 @@
 //! What the operating system reports about the machine and about this process.
 //!
-//! A function returns `None` if the system does not report its figure, as Linux without `/proc`. None waits for a disk.
+//! A function returns `None` if the system does not report its figure, as Linux without `/proc`. No function waits
+//! for a disk.
 
 #[cfg_attr(target_os = "macos", path = "macos.rs")]
 #[cfg_attr(not(target_os = "macos"), path = "linux.rs")]
