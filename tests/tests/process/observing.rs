@@ -5,12 +5,9 @@ use crema_tests::process::cluster::{Cluster, Keeps};
 use crema_tests::process::ports::Use;
 use crema_tests::process::resp::Value;
 use crema_tests::process::{Failure, eventually, http, turn};
-use crema_tests::skip::skip;
 use serde_json::Value as Json;
-use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpListener;
-use std::process::Command;
 use std::time::Duration;
 
 const PATIENCE: Duration = Duration::from_secs(30);

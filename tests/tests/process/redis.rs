@@ -1,7 +1,6 @@
 //! Replies are those of Redis.
 
 use crate::{dialogue, shown, until_reply_has};
-use crema_core::command::table;
 use crema_tests::compare::{Comparison, NO_MODEL, Redis, compare};
 use crema_tests::process::cluster::Cluster;
 use crema_tests::process::ports::Use;
