@@ -31,7 +31,7 @@ const fn hunt(mutant: Mutant, name: &'static str, within: u64) -> Hunt {
 }
 
 /// The bounds are several times the observed numbers. A row without a comment is found by the checks of its `load`.
-pub const HUNTS: [Hunt; 79] = [
+pub const HUNTS: [Hunt; 80] = [
     // Found by a client that reads its own write.
     hunt(Mutant::AckBeforeApply, "ack-before-apply", 20),
     // Found by linearizability.
@@ -147,6 +147,7 @@ pub const HUNTS: [Hunt; 79] = [
     Hunt { load: Load::Pipelines, ..hunt(Mutant::FinishOtherJob, "finish-other-job", 100) },
     Hunt { load: Load::Pipelines, ..hunt(Mutant::ReadWhilePrepared, "read-while-prepared", 20) },
     Hunt { load: Load::Pipelines, ..hunt(Mutant::MgetReadsOnce, "mget-reads-once", 100) },
+    Hunt { load: Load::Pipelines, ..hunt(Mutant::ReadTrustsLaterVersions, "read-trusts-later-versions", 100) },
     Hunt { load: Load::Backups, ..hunt(Mutant::BackupWithoutCut, "backup-without-cut", 20) },
     Hunt { load: Load::Backups, ..hunt(Mutant::BackupDropsHeldPops, "backup-drops-held-pops", 20) },
     // Found by linearizability.

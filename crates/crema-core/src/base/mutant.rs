@@ -158,6 +158,8 @@ pub enum Mutant {
     BackupDropsHeldPops,
     /// MGET over several shards does not confirm its values.
     MgetReadsOnce,
+    /// A read over several shards accepts versions that its gateway has learned after the read began.
+    ReadTrustsLaterVersions,
     /// Caches are invalidated only when prepared effects are applied.
     InvalidateAtFinish,
     /// Participants learn of a commit before the coordinator has invalidated the caches.
@@ -318,7 +320,7 @@ pub enum Mutant {
 
 impl Mutant {
     /// All faults.
-    pub const ALL: [Mutant; 154] = [
+    pub const ALL: [Mutant; 155] = [
         Mutant::AckBeforeApply,
         Mutant::ReusedReadContext,
         Mutant::PersistAfterSend,
@@ -395,6 +397,7 @@ impl Mutant {
         Mutant::BackupWithoutCut,
         Mutant::BackupDropsHeldPops,
         Mutant::MgetReadsOnce,
+        Mutant::ReadTrustsLaterVersions,
         Mutant::InvalidateAtFinish,
         Mutant::FinishBeforeInvalidation,
         Mutant::AbortOnTimeout,

@@ -2,6 +2,7 @@
 
 use super::state::{Budget, State, View};
 use super::*;
+use crate::ids::{Epoch, LogIndex};
 use crate::limits::{MAX_ARGUMENTS, MAX_ENCODED_BYTES};
 use crate::wire::take;
 use bytes::Bytes;
@@ -132,7 +133,7 @@ impl<'a> CrossShard<'a> {
     }
 }
 
-/// Replies with an `Int`. If two reads get the same one, the key has not changed or expired between them.
+/// Replies with a [`KeyVersion`], as an `Int`. If two reads get the same one, the key has not changed or expired between them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Version<'a> {
     /// The key.
@@ -145,6 +146,40 @@ impl Version<'_> {
     /// real one.
     pub(super) fn list(&self, _: View<'_>, _: &mut Budget) -> Result<Reply, OpError> {
         Ok(Reply::Nil)
+    }
+}
+
+/// The reply to [`Version`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct KeyVersion {
+    /// Differs between the logs of a shard. It is 0 in the replies of programs before cluster version 18.
+    pub log: u16,
+    /// An applied entry of that log. No later one has changed the key.
+    pub index: LogIndex,
+    /// Whether the key has expired after that entry.
+    pub has_expired: bool,
+}
+
+impl KeyVersion {
+    const INDEX_BITS: u32 = 50;
+    const LOGS: u64 = (1 << 12) - 1;
+
+    pub(crate) fn new(log_epoch: Epoch, index: LogIndex, has_expired: bool) -> KeyVersion {
+        KeyVersion { log: (log_epoch.0 % Self::LOGS + 1) as u16, index, has_expired }
+    }
+
+    /// `Nil` if the index does not fit, after 35 years with a million entries each second.
+    pub(crate) fn reply(self) -> Reply {
+        let bits = (u64::from(self.log) << Self::INDEX_BITS | self.index.0) << 1 | u64::from(self.has_expired);
+        if self.index.0 >> Self::INDEX_BITS == 0 { Reply::Int(bits as i64) } else { Reply::Nil }
+    }
+
+    /// `None` for a reply that proves nothing.
+    pub fn of(reply: &Reply) -> Option<KeyVersion> {
+        let Reply::Int(bits @ 0..) = *reply else { return None };
+        let (rest, has_expired) = (bits as u64 >> 1, bits & 1 == 1);
+        let index = LogIndex(rest & ((1 << Self::INDEX_BITS) - 1));
+        Some(KeyVersion { log: (rest >> Self::INDEX_BITS) as u16, index, has_expired })
     }
 }
 

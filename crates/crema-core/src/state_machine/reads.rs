@@ -9,7 +9,7 @@ use crate::limits::LimitPolicy;
 use crate::limits::{Allowance, PLAIN_OPS, PLAIN_REPLY_BYTES, RequestLimits};
 use crate::log::codec::OpsRef;
 use crate::operation::Op;
-use crate::operation::cross_shard::Version;
+use crate::operation::cross_shard::{KeyVersion, Version};
 use crate::operation::expiry::EntryTime;
 use crate::operation::scratch::Scratch;
 use crate::operation::search_index::AskIndex;
@@ -258,11 +258,14 @@ impl StateMachine {
     /// the key has an expired field, because more can expire without a write.
     fn version_of(&self, key: KeyRef<'_>, view: View<'_>) -> Result<Reply, Unread> {
         let changed = Some(self.table.versions.of(key.slot)).filter(|index| *index <= self.applied);
-        View { access: Access::Peek, ..view }.entry(key, |entry| {
+        let has_record = || self.table().look(key, Access::Peek, |record| record.is_some());
+        let (exists, has_expired_field) = View { access: Access::Peek, ..view }.entry(key, |entry| {
             let first_expiry = entry.and_then(|entry| entry.first_expiry());
-            let changed =
-                changed.filter(|_| first_expiry.is_none_or(|at| !has_expired(at, view.time.cutoff_at(view.now).0)));
-            Ok(changed.map_or(Reply::Nil, |index| Reply::Int((index.0 * 2 + u64::from(entry.is_some())) as i64)))
+            Ok((entry.is_some(), first_expiry.is_some_and(|at| has_expired(at, view.time.cutoff_at(view.now).0))))
+        })?;
+        Ok(match changed {
+            Some(index) if !has_expired_field => KeyVersion::new(self.epoch, index, !exists && has_record()).reply(),
+            _ => Reply::Nil,
         })
     }
 }

@@ -12,6 +12,7 @@
 //! A held run of one shard falls apart into its commands, because they may belong to different shards now.
 
 use super::chains::{Chains, Member};
+use super::known_entries::KnownEntries;
 use super::split::{self, Piece};
 use super::validated_read::{Next, PIECE_OPS, ValidatedRead};
 use super::whole::{Kind, Whole};
@@ -50,6 +51,7 @@ pub struct Dispatcher {
     process: u64,
     cluster_version: u32,
     chains: Chains,
+    known: KnownEntries,
     /// See [`Dispatcher::take_unknown`].
     unknown: Vec<ConnId>,
 }
@@ -113,6 +115,7 @@ impl Dispatcher {
 
     /// Sets the owners of the slots.
     pub fn set_map(&mut self, map: SlotMap, epoch: Epoch) {
+        self.known.set_map(&map, epoch);
         if map != self.map {
             self.note_change(if self.map == SlotMap::default() { Epoch(0) } else { epoch });
             self.map = map;
@@ -635,7 +638,7 @@ impl Dispatcher {
             let held = self.held.entry(conn).or_insert(Held::due());
             return held.parts.push(part.next(target, ops, Role::Request));
         }
-        let next = match whole.next_of_validated_read() {
+        let next = match whole.next_of_validated_read(&mut self.known) {
             Some(Next::Read(ops, count)) => {
                 Some(part.next(Target::Keys, ops, Role::Share((0..count as u32).collect())))
             }

@@ -12,6 +12,7 @@ mod chains;
 mod class;
 mod delayed;
 mod dispatch;
+mod known_entries;
 mod load;
 mod multi;
 mod order;

@@ -2,14 +2,17 @@
 //! See `docs/design/transactions.md`.
 //!
 //! ```text
-//!   read versions and values --> read the versions again --equal--> done
-//!             ^-------------------- once more ------------/  \--they differ again--> a cross-shard transaction
+//!   read versions and values --the gateway knew these versions before--> done
+//!             ^        \--> read the versions again --equal--> done
+//!             \---------------- once more ---------/  \--they differ again--> a cross-shard transaction
 //! ```
 //!
+//! If the gateway knew each version as applied before the first round, all values were current at its start.
 //! The second round begins after the last answer of the first. If no version has changed, all values were current then.
 //! The transaction returns only the values that differ from those of the last try, so the log carries few of them.
 //! A run has no second try, and its coordinator returns all values.
 
+use super::known_entries::{KnownAtStart, KnownEntries};
 use super::load::Load;
 use bytes::Bytes;
 use crema_core::limits::{PLAIN_OPS, PLAIN_REPLY_BYTES};
@@ -41,7 +44,7 @@ pub(super) struct ValidatedRead {
 #[derive(Debug)]
 enum Round {
     None,
-    First,
+    First(KnownAtStart),
     /// With the replies of the first.
     Second {
         versions: Vec<Reply>,
@@ -93,21 +96,23 @@ impl ValidatedRead {
 
     pub(super) fn has_values(&self) -> bool {
         match &self.round {
-            Round::First => false,
+            Round::First(_) => false,
             Round::Job(known) => known.iter().any(Option::is_some),
             Round::None | Round::Second { .. } => true,
         }
     }
 
     /// Takes the replies of the last round.
-    pub(super) fn take(&mut self, replies: Vec<Reply>) -> Next {
+    pub(super) fn take(&mut self, replies: Vec<Reply>, known: &mut KnownEntries) -> Next {
         match std::mem::replace(&mut self.round, Round::None) {
-            Round::None => self.read_values(),
-            Round::First => {
+            Round::None => self.read_values(known),
+            Round::First(start) => {
                 let mut replies = replies.into_iter();
-                let (versions, values) = std::iter::from_fn(|| replies.next().zip(replies.next())).unzip();
-                if planted(Mutant::MgetReadsOnce) {
-                    return Next::Done(values);
+                let (versions, values): (Vec<_>, Vec<_>) =
+                    std::iter::from_fn(|| replies.next().zip(replies.next())).unzip();
+                let start = if planted(Mutant::ReadTrustsLaterVersions) { self.known_now(known) } else { start };
+                if known.take(&start, &versions) || planted(Mutant::MgetReadsOnce) {
+                    return self.finish(values);
                 }
                 self.round = Round::Second { versions, values };
                 Next::Read(encode_trusted(self.keys(), self.reads().map(version_of)), self.keys())
@@ -120,14 +125,13 @@ impl ValidatedRead {
                         && values.iter().map(Reply::size).sum::<usize>() > PLAIN_REPLY_BYTES
                 };
                 let is_valid = versions.iter().zip(&replies).all(is_same);
-                let has_limit = |value: &Reply| matches!(value, Reply::Error(error) if *error != OpError::WrongType);
-                if let Some(next) = self.give_up_run().filter(|_| !is_valid || values.iter().any(has_limit)) {
+                if let Some(next) = self.give_up_run().filter(|_| !is_valid) {
                     return next;
                 }
                 match is_valid || is_split() {
-                    true => Next::Done(values),
+                    true => self.finish(values),
                     // With so many keys, nearly each write changes one of their slots.
-                    false if self.tries < TRIES && self.keys() <= PLAIN_OPS => self.read_values(),
+                    false if self.tries < TRIES && self.keys() <= PLAIN_OPS => self.read_values(known),
                     false => self.read_in_job(values),
                 }
             }
@@ -141,9 +145,26 @@ impl ValidatedRead {
         }
     }
 
+    /// With values of one moment. Each command of a run has its own limits, which only a coordinator can check.
+    fn finish(&self, values: Vec<Reply>) -> Next {
+        let has_limit = |value: &Reply| matches!(value, Reply::Error(error) if *error != OpError::WrongType);
+        match self.give_up_run() {
+            Some(next) if values.iter().any(has_limit) => next,
+            _ => Next::Done(values),
+        }
+    }
+
+    /// A larger read is not worth the memory for that, because nearly each write changes one of its slots.
+    fn known_now(&self, known: &KnownEntries) -> KnownAtStart {
+        if self.keys() > PIECE_OPS {
+            return KnownAtStart::default();
+        }
+        known.at_start(self.reads().filter_map(|read| read.slot()))
+    }
+
     /// Each version comes before its value, so that it is not newer.
-    fn read_values(&mut self) -> Next {
-        (self.round, self.tries) = (Round::First, self.tries + 1);
+    fn read_values(&mut self, known: &KnownEntries) -> Next {
+        (self.round, self.tries) = (Round::First(self.known_now(known)), self.tries + 1);
         let count = 2 * self.keys();
         Next::Read(encode_trusted(count, self.reads().flat_map(|read| [version_of(read), read])), count)
     }

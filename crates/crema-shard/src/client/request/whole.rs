@@ -1,5 +1,6 @@
 //! Collects the results of a request's parts.
 
+use super::known_entries::KnownEntries;
 use super::validated_read::{Next, ValidatedRead};
 use crate::compat::script_messages::take_script_message;
 use crate::effect::{ClientResult, Refusal};
@@ -145,7 +146,7 @@ impl Whole {
     }
 
     /// When no part is open: what a [`Kind::ValidatedRead`] does next. Makes it ready for that.
-    pub(super) fn next_of_validated_read(&mut self) -> Option<Next> {
+    pub(super) fn next_of_validated_read(&mut self, known: &mut KnownEntries) -> Option<Next> {
         let Kind::ValidatedRead(validated_read) = &mut self.kind else { return None };
         if let Some((_, failure)) = self.failed.pop() {
             // At a deadline, no time is left.
@@ -154,7 +155,7 @@ impl Whole {
             self.end(failure);
             return next;
         }
-        let mut next = validated_read.take(std::mem::take(&mut self.replies));
+        let mut next = validated_read.take(std::mem::take(&mut self.replies), known);
         if !validated_read.has_values() {
             self.reservation = None;
         }

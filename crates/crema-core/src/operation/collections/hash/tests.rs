@@ -3,7 +3,7 @@
 use super::*;
 use crate::collection::Encoding;
 use crate::operation::collections::testing::Shard;
-use crate::operation::cross_shard::Version;
+use crate::operation::cross_shard::{KeyVersion, Version};
 use crate::{KeyRef, LogTime, ReadResult, Reply, encode_ops};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -27,6 +27,21 @@ fn a_validated_read_notices_an_expired_field() {
         shard.expect("hpexpire h 10 fields 1 a -> [1]");
         let [before, after] = [10, 11].map(|ms| shard.machine.read(&version, LogTime(shard.now + ms)));
         assert!(matches!((before, after), (ReadResult::Reply(Reply::Int(_)), ReadResult::Reply(Reply::Nil))));
+    }
+}
+
+#[test]
+fn a_validated_read_notices_an_expired_key() {
+    let version = encode_ops(&[Version { key: KeyRef::new(1, b"h").unwrap() }.into()]).unwrap();
+    for mut shard in shards() {
+        shard.expect("pexpire h 10 -> 1");
+        let [before, after] = [10, 1].map(|ms| {
+            shard.now += ms;
+            shard.expect("del other -> 0");
+            let ReadResult::Reply(reply) = shard.machine.read(&version, LogTime(shard.now)) else { panic!() };
+            KeyVersion::of(&reply).unwrap()
+        });
+        assert!(!before.has_expired && after.has_expired);
     }
 }
 
