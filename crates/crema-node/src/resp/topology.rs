@@ -8,9 +8,11 @@
 //! follow others. So a node that leads any shard is only a primary here, and the replicas are the nodes that lead
 //! nothing.
 
+use crate::resp::shared::leader_map::{LeaderMap, canonical};
 use bytes::BytesMut;
 use crema_core::resp::encode::{self, Proto};
 use crema_core::{NodeId, SLOT_COUNT, SlotRange};
+use crema_shard::message::NODE_TAGS;
 use crema_shard::{RoutingView, ShardRoute, Standing};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -31,6 +33,10 @@ fn split(addr: &str) -> Option<(&str, u16)> {
 
 fn is_unspecified(host: &str) -> bool {
     host.parse::<IpAddr>().is_ok_and(|ip| ip.is_unspecified())
+}
+
+fn is_loopback(host: &str) -> bool {
+    host == "localhost" || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())
 }
 
 /// Where clients reach the cluster listener of `node`.
@@ -54,6 +60,26 @@ pub(crate) fn reachable(view: &RoutingView, node: NodeId, addr: &str, local: Soc
     let raft = split(&route.addrs.raft).map(|(host, _)| host).filter(|host| !is_unspecified(host) && node != view.this);
     let host = raft.map_or_else(|| local.ip().to_string(), str::to_owned);
     Some(Endpoint { host, port })
+}
+
+/// For the Rust client at the first of these `ends`.
+pub(crate) fn leader_map(view: &RoutingView, ends: [SocketAddr; 2]) -> LeaderMap {
+    let tag = |node: NodeId| node.0 % NODE_TAGS;
+    let mut leaders = Vec::from_iter(view.shards.iter().map(|shard| (shard.range.start, shard.leader.map(tag))));
+    leaders.sort_unstable();
+    leaders.dedup_by_key(|(_, leader)| *leader);
+    let nodes = BTreeSet::from_iter(view.shards.iter().filter_map(|shard| shard.leader));
+    // On another machine, a loopback address leads to another server.
+    let is_on_this_machine = |node| {
+        ends[1].ip().to_canonical().is_loopback()
+            && split(&view.nodes[&node].addrs.raft).is_some_and(|(host, _)| is_loopback(host))
+    };
+    let addr = |node| {
+        let Endpoint { host, port } = plain_endpoint(view, node, ends[1])?;
+        (!is_loopback(&host) || is_on_this_machine(node)).then(|| (tag(node), (host, port)))
+    };
+    let (cluster, addrs) = (view.uuid.map_or(0, |uuid| uuid.0), nodes.into_iter().filter_map(addr).collect());
+    LeaderMap { cluster, leaders, addrs, ends: Some(canonical(ends)) }
 }
 
 /// 40 hexadecimal digits, the same on every node and forever.
@@ -230,6 +256,19 @@ mod tests {
         assert_eq!(at(1, Some("0.0.0.0:7379"), "10.1.1.1:9001").as_deref(), Some("192.0.2.9 7379"), "this node");
         assert_eq!(at(2, None, "x:1"), None);
         assert_eq!(endpoint(&view, NodeId(9), local()), None);
+    }
+
+    #[test]
+    fn the_rust_client_gets_no_loopback_address_of_another_machine() {
+        let loopback = "127.0.0.1:6379".parse().unwrap();
+        for (raft, reached, is_named) in
+            [("127.0.0.1:1", loopback, true), ("10.0.0.2:1", loopback, false), ("[::1]:1", local(), false)]
+        {
+            let mut view = three_shards();
+            let addrs = &mut view.nodes.get_mut(&NodeId(2)).unwrap().addrs;
+            (addrs.redis, addrs.raft) = (Some("127.0.0.1:6380".to_owned()), raft.to_owned());
+            assert_eq!(leader_map(&view, [reached; 2]).addrs.iter().any(|(node, _)| *node == 2), is_named, "{raft}");
+        }
     }
 
     #[test]

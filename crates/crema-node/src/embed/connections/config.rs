@@ -24,6 +24,7 @@ pub struct RemoteConfig {
     authorities: Option<Vec<u8>>,
     certificate: Option<OwnCertificate>,
     timeout: Duration,
+    has_leader_routing: bool,
 }
 
 /// A checked [`RemoteConfig`].
@@ -35,6 +36,7 @@ pub(super) struct Target {
     pub(super) login: Option<(String, Secret)>,
     pub(super) tls: Option<Arc<ClientConfig>>,
     pub(super) timeout: Duration,
+    pub(super) has_leader_routing: bool,
 }
 
 impl RemoteConfig {
@@ -46,6 +48,7 @@ impl RemoteConfig {
             authorities: None,
             certificate: None,
             timeout: Duration::from_secs(10),
+            has_leader_routing: true,
         }
     }
 
@@ -72,6 +75,14 @@ impl RemoteConfig {
     /// more, and a blocking command all the time that it waits.
     pub fn with_timeout(mut self, timeout: Duration) -> Self {
         self.timeout = timeout;
+        self
+    }
+
+    /// Whether each call goes to the leader of its key, also at an address that the nodes announce. That is the default.
+    /// Without it, the given addresses take turns. That is slower, but a node that forwards a write still learns its outcome if
+    /// the leader fails.
+    pub fn with_leader_routing(mut self, is_on: bool) -> Self {
+        self.has_leader_routing = is_on;
         self
     }
 
@@ -108,7 +119,7 @@ impl RemoteConfig {
         }
         let login = self.login.map(Ok).or(login.map(user_and_password)).transpose()?;
         let tls = has_tls.then(|| trusting(self.authorities, self.certificate.as_ref())).transpose()?;
-        Ok(Target { addrs, db, login, tls, timeout: self.timeout })
+        Ok(Target { addrs, db, login, tls, timeout: self.timeout, has_leader_routing: self.has_leader_routing })
     }
 }
 

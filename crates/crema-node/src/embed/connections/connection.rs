@@ -6,6 +6,7 @@ use crema_core::limits::MAX_REPLY_BYTES;
 use crema_core::syntax::parse_i64;
 use std::future::poll_fn;
 use std::io::{self, ErrorKind};
+use std::net::SocketAddr;
 use std::pin::{Pin, pin};
 use std::task::{Context, Poll, Waker, ready};
 use tokio::io::{AsyncReadExt, AsyncWrite, AsyncWriteExt};
@@ -27,6 +28,8 @@ pub(super) struct Peer {
 pub(crate) struct Connection {
     pub(crate) socket: Box<dyn Stream>,
     pub(super) peer: Peer,
+    /// The addresses of this side and of the other one. A pipe has none.
+    pub(super) ends: Option<[SocketAddr; 2]>,
     pub(super) opened: Instant,
     input: BytesMut,
     frame: Frame,
@@ -43,6 +46,7 @@ impl Connection {
         Connection {
             socket,
             peer: Peer::default(),
+            ends: None,
             opened: Instant::now(),
             input: BytesMut::new(),
             frame: Frame::default(),

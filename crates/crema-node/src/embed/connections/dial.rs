@@ -6,6 +6,7 @@ use super::errors::text_of;
 use super::request::encoded;
 use crate::net::tls::Stream;
 use crate::resp::shared::RUST_CLIENT;
+use crate::resp::shared::leader_map::canonical;
 use bytes::Bytes;
 use crema_core::resp::read::{self, Item};
 use crema_shard::message::NODE_TAGS;
@@ -28,10 +29,9 @@ const KEEPALIVE: Duration = Duration::from_secs(10);
 const FIRST_ID_WITH_NODE: i64 = 1 << 40;
 
 /// The kind of an error is `PermissionDenied` if another attempt cannot help.
-pub(super) async fn dial(target: &Target, address: usize) -> io::Result<Connection> {
-    let (host, port) = &target.addrs[address];
+pub(super) async fn dial(target: &Target, address: usize, (host, port): &(String, u16)) -> io::Result<Connection> {
     let found = Vec::from_iter(in_time(lookup_host((host.as_str(), *port))).await?);
-    let attempts = Vec::from_iter(found.into_iter().map(|socket| in_time(log_in(target, address, socket))));
+    let attempts = Vec::from_iter(found.into_iter().map(|socket| in_time(log_in(target, address, host, socket))));
     first_success(attempts).await
 }
 
@@ -52,19 +52,21 @@ async fn first_success<T>(attempts: Vec<impl Future<Output = io::Result<T>>>) ->
     }
 }
 
-async fn log_in(target: &Target, address: usize, socket: SocketAddr) -> io::Result<Connection> {
+async fn log_in(target: &Target, address: usize, host: &str, socket: SocketAddr) -> io::Result<Connection> {
     let tcp = TcpStream::connect(socket).await?;
     crate::net::prepare_socket(&tcp, KEEPALIVE)?;
+    let ends = canonical([tcp.local_addr()?, socket]);
     let socket: Box<dyn Stream> = match &target.tls {
         None => Box::new(tcp),
         Some(tls) => {
-            let name = ServerName::try_from(target.addrs[address].0.clone()).map_err(io::Error::other)?;
+            let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
             Box::new(tokio_rustls::TlsConnector::from(tls.clone()).connect(name, tcp).await.map_err(for_good)?)
         }
     };
     let login = target.login.iter().flat_map(|(user, password)| ["auth", user, password.expose()]);
     let hello = Vec::from_iter(["hello", "2"].into_iter().chain(login).chain(["setname", RUST_CLIENT]));
     let mut connection = Connection::new(socket);
+    connection.ends = Some(ends);
     connection.peer = Peer { address, node: node_of(&ask(&mut connection, &hello).await?) };
     if target.db != 0 {
         ask(&mut connection, &["select", &target.db.to_string()]).await?;

@@ -2,6 +2,7 @@
 //!
 //! ```text
 //!   Command --> Request --> pool: one connection for each call --> Replies --decode--> Rust value
+//!                             ^-- leaders: which node should get it
 //! ```
 
 pub(crate) mod command;
@@ -10,6 +11,8 @@ mod connection;
 pub(super) mod decode;
 mod dial;
 mod errors;
+mod idle;
+mod leaders;
 pub(super) mod listening;
 mod nodes;
 mod pool;
@@ -17,3 +20,6 @@ pub(super) mod request;
 pub(super) mod watched;
 
 pub(super) use pool::Connections;
+
+/// So many calls of a handle run at the same time, beside those that can wait.
+const SHORT_CALLS: u32 = 64;

@@ -22,16 +22,30 @@ const AVOIDED: Duration = Duration::from_secs(10);
 const MAX_DIALS: usize = 8;
 /// After so many searches that reach only other nodes, a load balancer has given the silent one up.
 const MAX_MISSES: u32 = 8;
+/// Beyond so many addresses, it ignores those that the nodes announce.
+const MAX_ADDRESSES: usize = 4096;
 /// A further connection may take so much longer than the first.
 const FOR_PROBE: Duration = Duration::from_millis(50);
 
 #[derive(Debug)]
 pub(super) struct Nodes {
     target: Target,
-    /// For each address.
-    failed: Mutex<Vec<Option<Instant>>>,
+    /// Those of the target, and then those that the nodes have announced.
+    addresses: Mutex<Vec<Address>>,
     known: Mutex<BTreeMap<Peer, Node>>,
     next: AtomicUsize,
+}
+
+#[derive(Debug)]
+struct Address {
+    host_and_port: (String, u16),
+    failed: Option<Instant>,
+}
+
+impl Address {
+    fn has_failed_lately(&self) -> Option<Instant> {
+        self.failed.filter(|at| at.elapsed() < AVOIDED)
+    }
 }
 
 #[derive(Clone, Debug, Default)]
@@ -78,10 +92,15 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 impl Nodes {
     /// `first` spreads many programs over the nodes.
     pub(super) fn new(target: Target, first: usize) -> Nodes {
-        Nodes { failed: vec![None; target.addrs.len()].into(), known: Mutex::default(), target, next: first.into() }
+        let addresses = target.addrs.iter().map(|addr| Address { host_and_port: addr.clone(), failed: None });
+        Nodes { addresses: Mutex::new(addresses.collect()), known: Mutex::default(), target, next: first.into() }
     }
 
-    /// The number of addresses.
+    pub(super) fn is_given(&self, address: usize) -> bool {
+        address < self.len()
+    }
+
+    /// The number of the given addresses.
     pub(super) fn len(&self) -> usize {
         self.target.addrs.len()
     }
@@ -105,7 +124,21 @@ impl Nodes {
     }
 
     pub(super) fn failed(&self, address: usize) {
-        lock(&self.failed)[address] = Some(Instant::now());
+        lock(&self.addresses)[address].failed = Some(Instant::now());
+    }
+
+    /// Closes the probes at addresses that are neither given, nor `announced` any more, nor in use.
+    pub(super) fn forget_all_but(&self, announced: &[(u64, (String, u16))]) {
+        let (mut known, addresses) = (lock(&self.known), lock(&self.addresses));
+        known.retain(|peer, node| {
+            self.is_given(peer.address)
+                || node.heard.is_some_and(|at| at.elapsed() < AVOIDED)
+                || announced.iter().any(|(_, addr)| *addr == addresses[peer.address].host_and_port)
+        });
+    }
+
+    pub(super) fn has_leader_routing(&self) -> bool {
+        self.target.has_leader_routing
     }
 
     pub(super) fn close_probes(&self) {
@@ -114,17 +147,45 @@ impl Nodes {
 
     /// The addresses take turns. If all have failed lately, it is the one that failed first.
     pub(super) fn choose(&self) -> usize {
-        let (first, failed) = (self.next.fetch_add(1, Relaxed) % self.len(), lock(&self.failed));
-        let lately = |address: &usize| failed[*address].filter(|at| at.elapsed() < AVOIDED);
-        (first..self.len()).chain(0..first).min_by_key(lately).unwrap_or(first)
+        let (first, addresses) = (self.next.fetch_add(1, Relaxed) % self.len(), lock(&self.addresses));
+        (first..self.len())
+            .chain(0..first)
+            .min_by_key(|address| addresses[*address].has_failed_lately())
+            .unwrap_or(first)
+    }
+
+    /// The best address for a connection to this node: a given one that reaches only that node, the `announced` one, or
+    /// a given one that may reach it. It leaves out those that have failed lately.
+    pub(super) fn address_for(&self, node: u64, announced: Option<(String, u16)>) -> Option<usize> {
+        let (known, mut addresses) = (lock(&self.known), lock(&self.addresses));
+        let announced = announced.and_then(|host_and_port| {
+            let found = addresses.iter().position(|address| address.host_and_port == host_and_port);
+            found.or_else(|| {
+                (addresses.len() < MAX_ADDRESSES).then(|| {
+                    addresses.push(Address { host_and_port, failed: None });
+                    addresses.len() - 1
+                })
+            })
+        });
+        let behind =
+            |address| Vec::from_iter(known.keys().filter(|peer| peer.address == address).map(|peer| peer.node));
+        let first = self.next.fetch_add(1, Relaxed) % self.len();
+        let given = || (first..self.len()).chain(0..first);
+        let (own, shared) = (given().filter(|a| behind(*a) == [node]), given().filter(|a| behind(*a).len() != 1));
+        own.chain(announced).chain(shared).find(|address| addresses[*address].has_failed_lately().is_none())
+    }
+
+    async fn dial(&self, address: usize) -> io::Result<Connection> {
+        let host_and_port = lock(&self.addresses)[address].host_and_port.clone();
+        dial(&self.target, address, &host_and_port).await
     }
 
     /// The error names the address. Its kind is `PermissionDenied` if another attempt cannot help.
     pub(super) async fn open(&self, address: usize, until: Instant) -> io::Result<Connection> {
-        let (host, port) = &self.target.addrs[address];
+        let (host, port) = lock(&self.addresses)[address].host_and_port.clone();
         let named = |error: io::Error| io::Error::new(error.kind(), format!("{host}:{port}: {error}"));
         let began = Instant::now();
-        let mut connection = dial(&self.target, address).await.map_err(named)?;
+        let mut connection = self.dial(address).await.map_err(named)?;
         let patience = began.elapsed() + FOR_PROBE;
         for _ in 0..MAX_DIALS {
             let Ok(mut probe) = self.node(connection.peer).probe.try_lock_owned() else { break };
@@ -133,7 +194,7 @@ impl Nodes {
             }
             let patience = patience.min(until.saturating_duration_since(Instant::now()) / 4);
             // The node may have no room for a further client, or the next one may hang.
-            let Ok(Ok(further)) = timeout(patience, dial(&self.target, address)).await else { break };
+            let Ok(Ok(further)) = timeout(patience, self.dial(address)).await else { break };
             *probe = Some(Probe::new(std::mem::replace(&mut connection, further)));
         }
         Ok(connection)
@@ -171,7 +232,7 @@ impl Nodes {
 
     async fn find_probe(&self, peer: Peer) -> io::Result<Option<Probe>> {
         for _ in 0..MAX_DIALS {
-            let connection = dial(&self.target, peer.address).await?;
+            let connection = self.dial(peer.address).await?;
             if connection.peer == peer {
                 return Ok(Some(Probe::new(connection)));
             }

@@ -1,9 +1,12 @@
 //! Lends a connection to each call. See `docs/design/rust-api.md`.
 
+use super::SHORT_CALLS;
 use super::command::Command;
 use super::config::RemoteConfig;
 use super::connection::{Connection, Peer};
 use super::dial::no_answer;
+use super::idle::Idle;
+use super::leaders::{Leaders, Route};
 use super::nodes::Nodes;
 use super::request::{Replies, Request, is_closing};
 use crate::error::{CacheError, Result};
@@ -15,12 +18,8 @@ use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
-/// Calls at the same time. So many connections also stay open.
-const SHORT_CALLS: u32 = 64;
 /// Blocking commands, transactions, subscriptions and watches at the same time.
 const LONG_CALLS: u32 = 4096;
-/// Then it is replaced, so that a restarted node gets its share again.
-const MAX_AGE: Duration = Duration::from_secs(60);
 /// After each node has failed once.
 pub(super) const RETRY_AFTER: Duration = Duration::from_millis(50);
 /// The default of `long_script_limit_ms`.
@@ -36,7 +35,8 @@ pub(crate) struct Connections(Arc<Shared>);
 struct Shared {
     source: Source,
     timeout: Duration,
-    idle: Mutex<Vec<Connection>>,
+    idle: Mutex<Idle>,
+    leaders: Leaders,
     short: Arc<Semaphore>,
     long: Arc<Semaphore>,
     is_stopping: watch::Sender<bool>,
@@ -66,7 +66,15 @@ impl Connections {
     fn new(source: Source, timeout: Duration) -> Connections {
         let [short, long] = [SHORT_CALLS, LONG_CALLS].map(|calls| Arc::new(Semaphore::new(calls as usize)));
         let is_stopping = watch::channel(false).0;
-        Connections(Arc::new(Shared { source, timeout, idle: Mutex::default(), short, long, is_stopping }))
+        Connections(Arc::new(Shared {
+            source,
+            timeout,
+            idle: Mutex::default(),
+            leaders: Leaders::default(),
+            short,
+            long,
+            is_stopping,
+        }))
     }
 
     pub(crate) fn deadline(&self) -> Instant {
@@ -89,7 +97,7 @@ impl Connections {
     pub(crate) fn close(&self) {
         self.0.is_stopping.send_replace(true);
         [&self.0.short, &self.0.long].into_iter().for_each(|places| places.close());
-        self.idle().clear();
+        self.idle().retain(|_| false);
         if let Source::Remote(nodes) = &self.0.source {
             nodes.close_probes();
         }
@@ -108,12 +116,16 @@ impl Connections {
     }
 
     async fn call_in_place(&self, request: &Request, mut until: Instant) -> Result<Replies> {
-        let mut attempts = 0;
+        let (mut attempts, mut of_leader) = (0, self.take_for_leader(request));
         loop {
-            let connection = self.take(until).await?;
+            let connection = match of_leader.take() {
+                Some(connection) => connection,
+                None => self.take(until).await?,
+            };
+            // Each given address gets an attempt.
+            attempts += usize::from(connection.peer.address < self.nodes());
             let (replies, connection) = self.exchange(connection, request, until).await;
             connection.into_iter().for_each(|connection| self.keep(connection));
-            attempts += 1;
             // It may have waited for days.
             until = if request.may_block { self.deadline() } else { until };
             let has_others = (attempts < self.nodes() || replies.has_lost_connection()) && Instant::now() < until;
@@ -199,13 +211,44 @@ impl Connections {
 
     /// An idle connection, or a new one.
     pub(super) async fn take(&self, until: Instant) -> Result<Connection> {
-        loop {
-            let Some(mut connection) = self.idle().pop() else { break };
-            if connection.opened.elapsed() < MAX_AGE && connection.is_quiet() {
-                return Ok(connection);
-            }
+        let idle = self.idle().take_any();
+        match idle {
+            Some(connection) => Ok(connection),
+            None => Box::pin(self.open(until)).await,
         }
-        Box::pin(self.open(until)).await
+    }
+
+    /// An idle connection to the leader of its first key. Without one, later calls get one.
+    fn take_for_leader(&self, request: &Request) -> Option<Connection> {
+        let Source::Remote(nodes) = &self.0.source else { return None };
+        let slot = request.slot(nodes.db()).filter(|_| nodes.has_leader_routing())?;
+        let Route { leader, is_old } = self.0.leaders.route(slot);
+        if is_old {
+            tokio::spawn(self.clone().refresh_leaders());
+        }
+        let connection = self.idle().take(leader?);
+        if connection.is_none() && self.0.leaders.may_connect(leader?) {
+            tokio::spawn(self.clone().connect_to_leader(leader?));
+        }
+        connection
+    }
+
+    /// A node can be at `max_clients`. So this neither takes the last idle connection, nor closes others.
+    async fn refresh_leaders(self) -> io::Result<()> {
+        let Source::Remote(nodes) = &self.0.source else { return Ok(()) };
+        let spare = self.idle().take_spare();
+        let mut connection = match spare {
+            Some(connection) => connection,
+            None => nodes.open(nodes.choose(), self.deadline()).await?,
+        };
+        self.0.leaders.refresh(nodes, &mut connection).await?;
+        self.keep(connection);
+        Ok(())
+    }
+
+    async fn connect_to_leader(self, node: u64) {
+        let Source::Remote(nodes) = &self.0.source else { return };
+        self.0.leaders.connect(nodes, node).await.into_iter().for_each(|connection| self.keep(connection));
     }
 
     pub(crate) async fn open(&self, until: Instant) -> Result<Connection> {
@@ -243,9 +286,8 @@ impl Connections {
     pub(super) fn keep(&self, mut connection: Connection) {
         connection.trim();
         let mut idle = self.idle();
-        idle.retain(|other| other.opened.elapsed() < MAX_AGE);
-        if idle.len() < SHORT_CALLS as usize && !self.is_stopped() {
-            idle.push(connection);
+        if !self.is_stopped() {
+            idle.keep(connection);
         }
     }
 
@@ -264,7 +306,7 @@ impl Connections {
         if let Source::Remote(nodes) = &self.0.source { nodes.db() } else { 0 }
     }
 
-    fn idle(&self) -> MutexGuard<'_, Vec<Connection>> {
+    fn idle(&self) -> MutexGuard<'_, Idle> {
         self.0.idle.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -8,10 +8,15 @@ use crate::error::{CacheError, Result};
 use crate::resp::connection::script_errors;
 use crate::resp::shared::{CLOSING, PARTIAL};
 use bytes::{Bytes, BytesMut};
-use crema_core::command::{BLOCKING, Cmd, READONLY, Row, table};
+use crema_core::command::{BLOCKING, Caller, Cmd, READONLY, Row, prepare, table};
 use crema_core::limits::{MAX_REQUEST_BYTES, MAX_VALUE_BYTES};
 use crema_core::resp::encode;
+use crema_core::syntax::OwnedArgs;
+use crema_core::{Slot, slot_of};
 use serde::de::DeserializeOwned;
+
+/// The search for the first key copies so many bytes of each word.
+const ROUTED_KEY_BYTES: usize = 1024;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Shape {
@@ -37,6 +42,8 @@ pub(crate) struct Request {
     pub(super) begins_at_end: bool,
     /// The command that returns the element of a single blocking pop.
     gives_back: Option<&'static str>,
+    /// That of its first key, in database 0.
+    slot: Option<Slot>,
 }
 
 impl Request {
@@ -66,6 +73,7 @@ impl Request {
             may_block,
             begins_at_end,
             gives_back,
+            slot: None,
         };
         let is_atomic = shape == Shape::Transaction;
         is_atomic.then(|| push(&mut request.bytes, &[b"multi"]));
@@ -121,8 +129,21 @@ impl Request {
             "bzpopmin" | "bzpopmax" => Some("zadd"),
             _ => None,
         };
+        if self.slot.is_none() && row.is_some_and(Row::has_keys) {
+            self.slot = first_slot(words);
+        }
         push(&mut self.bytes, words);
         Ok(())
+    }
+
+    /// The slot whose leader should get it. `db` is the database of the handle.
+    pub(super) fn slot(&self, db: u8) -> Option<Slot> {
+        match db {
+            _ if self.selects => None,
+            0 => self.slot,
+            // Each other database has one slot.
+            _ => self.slot.map(|_| slot_of(db, b"")),
+        }
     }
 
     /// How many replies the node sends.
@@ -253,6 +274,12 @@ pub(super) fn encoded(words: &[&str]) -> BytesMut {
 fn push(bytes: &mut BytesMut, words: &[impl AsRef<[u8]>]) {
     encode::array(bytes, words.len());
     words.iter().for_each(|word| encode::bulk(bytes, word.as_ref()));
+}
+
+fn first_slot(words: &[Vec<u8>]) -> Option<Slot> {
+    // A long word is a value, unless it is the key. Then the call only misses its leader.
+    let args = OwnedArgs::new(words.iter().map(|word| &word[..word.len().min(ROUTED_KEY_BYTES)]));
+    prepare(args.args(), Caller::default()).ok()?.footprint().keys().next().map(|key| key.slot)
 }
 
 /// Whether it can be sent twice.

@@ -67,6 +67,8 @@ pub struct ClientState {
     pub monitors: bool,
     /// The client has sent `REPLCONF rdb-only 1`.
     pub(crate) wants_only_rdb: bool,
+    /// HELLO has named the client as that of `connect`.
+    pub(crate) is_remote_handle: bool,
     pub(crate) sends: Option<Sends>,
     /// The number of the backup of its SAVE.
     pub(crate) awaited_backup: Option<u64>,
@@ -114,6 +116,7 @@ impl ClientState {
             command: "",
             monitors: false,
             wants_only_rdb: false,
+            is_remote_handle: false,
             sends: None,
             awaited_backup: None,
             read: Counts::default(),

@@ -3,6 +3,9 @@
 use crate::net::login::Login;
 use crate::resp::client::{ClientState, Context};
 use crate::resp::commands::{acl, clients, info};
+use crate::resp::shared::RUST_CLIENT;
+use crate::resp::shared::leader_map::LEADERS;
+use crate::resp::topology;
 use crate::users::refusals::Refusal;
 use crate::users::user::hash;
 use crate::users::{Account, DEFAULT};
@@ -107,7 +110,7 @@ pub(crate) fn hello(
             }
         };
     }
-    let (mut login, mut name) = (None, None);
+    let (mut login, mut name, mut wants_leaders) = (None, None, false);
     let mut i = 2;
     while i < args.len() {
         let (option, left) = (args.get(i), args.len() - i - 1);
@@ -121,6 +124,8 @@ pub(crate) fn hello(
             }
             name = Some(args.get(i + 1));
             i += 2;
+        } else if option == LEADERS.as_bytes() && state.is_remote_handle {
+            (wants_leaders, i) = (true, i + 1);
         } else {
             let shown = &option[..option.len().min(128)];
             encode::err(out, &[b"Syntax error in HELLO option '", shown, b"'"].concat());
@@ -142,9 +147,14 @@ pub(crate) fn hello(
     }
     if let Some(name) = name {
         state.info.set_name(name);
+        state.is_remote_handle = name == RUST_CLIENT.as_bytes();
     }
     state.proto = proto;
-    encode::map(out, proto, 7 + usize::from(ctx.front.zone.is_some()));
+    encode::map(out, proto, 7 + usize::from(ctx.front.zone.is_some()) + usize::from(wants_leaders));
+    if wants_leaders {
+        encode::bulk(out, LEADERS.as_bytes());
+        encode::bulk(out, &topology::leader_map(ctx.view, [state.info.peer, ctx.local]).encode());
+    }
     let mut text = |key: &str, value: &str| {
         encode::bulk(out, key.as_bytes());
         encode::bulk(out, value.as_bytes());

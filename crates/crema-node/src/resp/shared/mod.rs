@@ -4,6 +4,7 @@ mod client_ids;
 mod client_info;
 pub(crate) mod cluster_port;
 pub(crate) mod diagnostics;
+pub(crate) mod leader_map;
 pub(crate) mod live;
 pub(crate) mod mode;
 pub(crate) mod output_limits;
