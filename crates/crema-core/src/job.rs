@@ -190,6 +190,8 @@ pub struct JobResult {
     pub needs_bytes: u64,
     /// Whether the next request has reached another shard. A cross-shard transaction must repeat it.
     pub needs_other_shards: bool,
+    /// How many of the requests have scripts that have used several slots. With more shards, they would be cross-shard.
+    pub wide_requests: u32,
     /// Whether its write set is the state after its entry, and waits in [`Job::handover`].
     pub can_be_followed: bool,
     /// Of a cross-shard transaction.
@@ -296,6 +298,7 @@ fn run_in_one_shard(requests: &[JobRequest], engine: &mut dyn Engine, write_set:
         let done = runner.run(ops, if is_cross_shard { Reach::UntilOtherShard } else { Reach::OwnShard });
         match write_set.memory.borrow().wanted_room().map_or(done, |bytes| Err(Unfinished::NeedsBytes(bytes))) {
             Ok(is_long) => {
+                result.wide_requests += u32::from(write_set.has_used_several_slots());
                 result.grows_bytes = write_set.own_shard().used().saturating_sub(used);
                 // No request follows, and the copies below can use the memory of the write set.
                 let is_last = runner.block.len() >= TARGET_ENTRY_BYTES;

@@ -115,12 +115,8 @@ pub enum Input {
     Backup(u64, BackupRequest),
     /// Asks the meta group for a change of the shards. Repeat it until the view shows it, or its intent.
     Reshape(crate::shape::Change),
-    /// The percentage of the last second for which the core thread has worked.
-    Busy(u8),
-    /// So many more requests have waited for earlier ones of their connections at other shards.
-    Waited(u32),
-    /// The shard that has filled an apply thread in the last second, while another thread had room.
-    FullShard(Option<ShardId>),
+    /// What the shell has measured in the last second.
+    Measured(Measured),
     /// The free space of the data directory has changed.
     DiskSpace(crate::DiskSpace),
     /// The disk had no room for a [`crate::CheckpointWrite`], so its file is deleted. Its later parts are ignored.
@@ -241,6 +237,21 @@ pub struct ClientRequest {
     pub is_ordered: bool,
     /// `None` unless it is a write that must not run after an earlier one of its connection was dropped.
     pub follows: Option<Follows>,
+}
+
+/// The load of a node, as far as its host cannot see it. The counts are per second.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Measured {
+    /// The part of the time for which the core thread has worked, or has waited for a processor.
+    pub busy_percent: u8,
+    /// The shard that has filled an apply thread, while another thread had room.
+    pub full_shard: Option<ShardId>,
+    /// The commands that have waited for earlier ones of their connections at other shards.
+    pub waited: u32,
+    /// The commands of clients that ask the leaders.
+    pub direct: u32,
+    /// The commands that a command for another slot has followed closely in their pipeline.
+    pub wide: u32,
 }
 
 /// The earlier writes of its connection on which a write depends. See `docs/design/pipelines.md`.

@@ -75,7 +75,7 @@ pub use effect::{
 pub use group::ReadMode;
 pub use host::{Host, HostStatus, ShardStatus};
 pub use input::{
-    ANY_EPOCH, BackupRequest, ClientRequest, ConnId, Follows, Input, JobId, ReadLevel, Target, TaskId, Token,
+    ANY_EPOCH, BackupRequest, ClientRequest, ConnId, Follows, Input, JobId, Measured, ReadLevel, Target, TaskId, Token,
     WaitSignal,
 };
 pub use leader::MemoryOptions;

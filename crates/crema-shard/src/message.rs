@@ -45,7 +45,7 @@ pub use control::{
 pub use crema_core::command::Kind;
 pub use event_classes::EventClasses;
 pub use health::{Gaps, Health, MAX_GAPS, Relayed, decode_relayed, encode_relayed};
-pub use load::{Load, SAMPLES_AT_ONCE, SIZES_AT_ONCE, Sample, Size};
+pub use load::{Load, LoadDetail, SAMPLES_AT_ONCE, SIZES_AT_ONCE, Sample, Size};
 pub use nodes::{AwaitCopies, MAX_CHANNEL_BYTES, MAX_SCRIPT_MESSAGES, NodeRequest, Offer, Redirect, ShardFilter};
 pub(crate) use requests::NO_SHARD;
 pub(crate) use requests::only_op;

@@ -100,7 +100,7 @@ pub struct Recovery {
 }
 
 /// `node 2`, `nodes 2, 3`.
-pub(crate) fn name_nodes(nodes: impl Iterator<Item = NodeId>) -> String {
+pub fn name_nodes(nodes: impl Iterator<Item = NodeId>) -> String {
     let names: Vec<String> = nodes.collect::<BTreeSet<_>>().iter().map(NodeId::to_string).collect();
     format!("node{} {}", if names.len() == 1 { "" } else { "s" }, names.join(", "))
 }

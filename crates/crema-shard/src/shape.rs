@@ -47,12 +47,19 @@ pub enum Reason {
     Home,
 }
 
+impl Reason {
+    /// Whether a merge for this reason is a step towards one shard.
+    pub fn merges_down(self) -> bool {
+        matches!(self, Reason::CrossShard | Reason::Home)
+    }
+}
+
 impl std::fmt::Display for Reason {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(match self {
             Reason::Operator => "an operator asked for it",
             Reason::Count => "an operator set the number of shards",
-            Reason::Nodes => "there were more nodes than shards",
+            Reason::Nodes => "each voter should lead an equal range",
             Reason::Size => "one node held more than its share of the data",
             Reason::Load => "its leader's node was saturated",
             Reason::Idle => "both were small and idle",

@@ -329,6 +329,10 @@ pub(super) fn controls() -> impl IntoIterator<Item = (&'static str, Control)> {
         Control::Divided { 0: super::divided() },
         Control::United { 0: super::united() },
         Control::Load { 0: load() },
+        Control::DetailedLoad {
+            0: load(),
+            1: crema_shard::message::LoadDetail { paused_percent: 70, direct: 300, wide: 200, full_shard: Some(SHARD) }
+        },
         Control::BacksUp { 0: true },
         Control::Interest { 0: InterestStep::List(crema_core::MonoTime(5_000), vec![7, 300]) },
         Control::LagsBehindMessages {},
@@ -343,7 +347,7 @@ fn load() -> crema_shard::message::Load {
     let (sample, size) =
         (Sample { first, last, has_undeclared_keys: true }, Size { shard: SHARD, bytes: 300, middle: Some(last) });
     Load {
-        full_shard: None,
+        detail: Default::default(),
         busy_percent: 85,
         requests: 300,
         cross_shard: 200,

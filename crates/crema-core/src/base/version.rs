@@ -159,6 +159,10 @@ pub const JSON_VERSION: u32 = 17;
 pub const SEARCH_VERSION: u32 = 17;
 /// The first version in which a node learns that the meta group has lost its table.
 pub const TABLE_FORK_VERSION: u32 = 17;
+/// The first version in which nodes report paused shards, and the commands of clients that ask the leaders.
+pub const LOAD_DETAIL_VERSION: u32 = 18;
+/// The first version in which a cluster no longer counts as merged after a cancelled merge.
+pub const CANCEL_SPREADS_VERSION: u32 = 18;
 
 /// For the tables of operations and commands, which do not compile with another number.
 pub(crate) const fn known(version: u32) -> u32 {

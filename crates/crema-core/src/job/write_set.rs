@@ -26,7 +26,7 @@ use crate::operation::work::Work;
 use crate::operation::{Op, Scope};
 use crate::reply::Reply;
 use crate::resp::{encode::Proto, format};
-use crate::slot::SlotRange;
+use crate::slot::{Slot, SlotRange};
 use crate::syntax::flags::Format;
 use crate::time::WallTime;
 use crate::version::LogVersion;
@@ -92,6 +92,8 @@ struct Tally {
     messages: usize,
     effects_bytes: usize,
     has_reached_other_shard: bool,
+    /// The slot of its first key, and whether another key had another one.
+    slots: (Option<Slot>, bool),
     /// Of the present script.
     may_overdraw: bool,
 }
@@ -106,6 +108,10 @@ impl WriteSet {
         // Each replica would stop at such an operation.
         if op.check().is_err() {
             return self.refuse(Reply::Error(OpError::TooLong));
+        }
+        for key in op.keys() {
+            let (first, has_other) = &mut self.tally.borrow_mut().slots;
+            *has_other |= *first.get_or_insert(key.slot) != key.slot;
         }
         let range = self.own_shard().range();
         let reply = self.as_command(|| match self.reach.get() {
@@ -320,7 +326,7 @@ impl WriteSet {
         let tally = &mut *self.tally.borrow_mut();
         let work = if self.allows_large() { RequestLimits::REAL.long.work } else { Work::MAX };
         (tally.max_work, tally.work_before) = (tally.work.saturating_add(work), tally.work);
-        (tally.messages, tally.effects_bytes) = (0, 0);
+        (tally.messages, tally.effects_bytes, tally.slots) = (0, 0, (None, false));
     }
 
     pub(super) fn reach(&self) -> Reach {
@@ -366,6 +372,10 @@ impl WriteSet {
 
     pub(super) fn may_overdraw(&self) -> bool {
         self.tally.borrow().may_overdraw
+    }
+
+    pub(super) fn has_used_several_slots(&self) -> bool {
+        self.tally.borrow().slots.1
     }
 
     pub(super) fn has_reached_other_shard(&self) -> bool {

@@ -26,6 +26,11 @@ pub fn ask(command: Ask, args: &AskArgs) -> Result<(), CliError> {
             args.at.http_addr
         ))
     };
+    let status = || serde_json::from_str::<StatusBody>(&fetch(&endpoint, Ask::Status.path())?).map_err(unreadable);
+    let with_note = |table: String, note: Option<String>| match note {
+        Some(note) => format!("{table}\n{}", plain(&note)),
+        None => table,
+    };
     let table = match command {
         Ask::Status => {
             let status: StatusBody = serde_json::from_str(&text).map_err(unreadable)?;
@@ -38,11 +43,12 @@ pub fn ask(command: Ask, args: &AskArgs) -> Result<(), CliError> {
         _ if args.json => return Ok(()),
         Ask::Members => {
             let members = show_members(&serde_json::from_str::<Vec<MemberBody>>(&text).map_err(unreadable)?);
-            let status: StatusBody =
-                serde_json::from_str(&fetch(&endpoint, Ask::Status.path())?).map_err(unreadable)?;
-            status.upgrade.iter().fold(members, |members, reminder| format!("{members}\n{}", plain(reminder)))
+            with_note(members, status()?.upgrade)
         }
-        Ask::Shards => show_shards(&serde_json::from_str::<Vec<ShardBody>>(&text).map_err(unreadable)?),
+        Ask::Shards => {
+            let shards = show_shards(&serde_json::from_str::<Vec<ShardBody>>(&text).map_err(unreadable)?);
+            with_note(shards, status()?.shard_count_reason)
+        }
     };
     say(table);
     Ok(())

@@ -68,12 +68,8 @@ pub enum Input {
     Reshape(Change),
     /// See [`crema_shard::Host::objection_to`].
     ObjectionTo(Change, oneshot::Sender<Option<Objection>>),
-    /// See [`crema_shard::Input::Busy`].
-    Busy(u8),
-    /// See [`crema_shard::Input::FullShard`].
-    FullShard(Option<ShardId>),
-    /// See [`crema_shard::Input::Waited`].
-    Waited(u32),
+    /// See [`crema_shard::Input::Measured`].
+    Measured(crema_shard::Measured),
     /// See [`super::DriverHandle::status`].
     Status(oneshot::Sender<HostStatus>),
     /// See [`super::DriverHandle::recover`].

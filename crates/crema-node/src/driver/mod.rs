@@ -517,9 +517,7 @@ impl<E: HostInterface> Loop<E> {
             Input::Drain => self.host.handle(now, HostInput::Drain),
             Input::Reshape(change) => self.host.handle(now, HostInput::Reshape(change)),
             Input::ObjectionTo(change, reply) => _ = reply.send(self.host.objection_to(change, now)),
-            Input::Busy(percent) => self.host.handle(now, HostInput::Busy(percent)),
-            Input::FullShard(shard) => self.host.handle(now, HostInput::FullShard(shard)),
-            Input::Waited(requests) => self.host.handle(now, HostInput::Waited(requests)),
+            Input::Measured(measured) => self.host.handle(now, HostInput::Measured(measured)),
             Input::Finalize(version) => self.host.handle(now, HostInput::Finalize(version)),
             Input::Status(reply) => {
                 let _ = reply.send(self.host.status());

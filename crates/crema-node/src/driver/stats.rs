@@ -29,6 +29,8 @@ pub struct DriverStats {
     pub send_drops: AtomicU64,
     /// Nanoseconds in rounds.
     pub busy_nanos: AtomicU64,
+    /// See [`super::CoreThread::busy_time`]. The observer renews it each second.
+    pub(crate) core_busy_nanos: AtomicU64,
     /// Longest round (a gauge).
     pub longest_round_nanos: AtomicU64,
     /// Rounds that left work after the last poll.

@@ -115,9 +115,7 @@ impl HostInterface for Fake {
             HostInput::Finalize(version) => self.call("finalize", version.to_string()),
             HostInput::JobDone(..)
             | HostInput::NodeReport(_)
-            | HostInput::Busy(_)
-            | HostInput::FullShard(_)
-            | HostInput::Waited(_)
+            | HostInput::Measured(_)
             | HostInput::TraceOneIn(_)
             | HostInput::TransferLeader { .. } => {
                 unreachable!("only the simulator uses this input")

@@ -77,6 +77,9 @@ pub struct StatusBody {
     /// What to do about an upgrade that is not finalised.
     #[serde(default)]
     pub upgrade: Option<String>,
+    /// Why the cluster has its number of shards, and which nodes are unused.
+    #[serde(default)]
+    pub shard_count_reason: Option<String>,
 }
 
 /// The nodes that run one program.

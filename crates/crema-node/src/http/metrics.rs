@@ -222,6 +222,9 @@ pub(crate) fn driver_samples(stats: &DriverStats, into: &mut Vec<Sample>) {
     let busy = stats.busy_nanos.load(Relaxed) as f64 / 1e9;
     let help = "Time that the driver has spent in rounds, without sleep";
     into.push(Sample { name: "driver_busy_seconds", help, labels: Vec::new(), value: Value::Counter(busy) });
+    let busy = stats.core_busy_nanos.load(Relaxed) as f64 / 1e9;
+    let help = "Time that the core thread has worked, or has waited for a processor";
+    into.push(Sample { name: "core_busy_seconds", help, labels: Vec::new(), value: Value::Counter(busy) });
     let busy = stats.apply_times.lock().expect("no panic while held").by_thread.iter().sum::<u64>() as f64 / 1e9;
     let help = "Time that all apply threads together have worked";
     into.push(Sample { name: "apply_busy_seconds", help, labels: Vec::new(), value: Value::Counter(busy) });

@@ -116,6 +116,7 @@ pub(crate) fn status_body(source: &dyn AdminSource) -> StatusBody {
         commit: Some(program::COMMIT.to_owned()),
         programs: programs(source),
         upgrade: upgrade::reminder(&view),
+        shard_count_reason: crate::observe::shard_count::explain(&view),
     }
 }
 

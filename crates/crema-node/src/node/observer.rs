@@ -22,7 +22,7 @@ use crema_core::{MonoTime, NodeId, Now, ShardId};
 use crema_shard::histogram::Histogram;
 use crema_shard::host::OwnReplica;
 use crema_shard::memory::plan::data_limit;
-use crema_shard::{HostStatus, RoutingView, Standing};
+use crema_shard::{HostStatus, Measured, RoutingView, Standing};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -75,8 +75,7 @@ pub(super) async fn observe(
             let own = observer.report(status, &view, not_ready.as_deref(), now);
             // If the queue is full, the other nodes get the next one.
             let _ = watch.driver.inputs().try_send(Input::NodeReport(own.encode()));
-            let _ = watch.driver.inputs().try_send(Input::Busy(own.process.busy_percent));
-            let _ = watch.driver.inputs().try_send(Input::Waited(observer.take_waits()));
+            let _ = watch.driver.inputs().try_send(Input::Measured(observer.state.measured));
             let others = Vec::from_iter(reports_of_others(status, &view, now));
             *observer.front.stats.data.keys_of_others.lock().expect("no panic while held") =
                 sum_of_counts(others.iter().map(|(_, report)| report.keys));
@@ -136,7 +135,8 @@ struct State {
     changes: BTreeMap<String, MonoTime>,
     /// The counters `short_logs` and `forks`.
     restores: [u64; 2],
-    pipeline_waits: u64,
+    /// For the rules that split and merge shards.
+    measured: Measured,
     threads: super::threads::ThreadMeter,
 }
 
@@ -148,6 +148,10 @@ struct Totals {
     latency: Histogram,
     syncs: Histogram,
     busy_nanos: u64,
+    /// See [`Measured`].
+    waited: u64,
+    direct: u64,
+    wide: u64,
     /// Received and sent.
     bytes: [u64; 2],
     duplicates: u64,
@@ -204,13 +208,6 @@ impl ShardState {
 }
 
 impl Observer {
-    /// Since the last call.
-    fn take_waits(&mut self) -> u32 {
-        let total = self.front.stats.pipeline_waits.load(Relaxed);
-        let waits = total.saturating_sub(std::mem::replace(&mut self.state.pipeline_waits, total));
-        waits.try_into().unwrap_or(u32::MAX)
-    }
-
     fn totals(&self, at: MonoTime) -> Totals {
         let stats = &self.front.stats;
         Totals {
@@ -219,7 +216,10 @@ impl Observer {
             bytes: [stats.bytes_in.load(Relaxed), stats.bytes_out.load(Relaxed)],
             latency: stats.latency().iter().fold(Histogram::default(), |sum, (_, family)| sum.plus(family)),
             syncs: self.log.as_ref().map(|log| log.sync_times.get()).unwrap_or_default(),
-            busy_nanos: self.watch.driver.stats().busy_nanos.load(Relaxed),
+            busy_nanos: self.watch.driver.core().map_or(0, |core| core.busy_time().as_nanos() as u64),
+            waited: stats.pipeline_waits.load(Relaxed),
+            direct: stats.direct_commands.load(Relaxed),
+            wide: stats.wide_commands.load(Relaxed),
             duplicates: self.watch.peers.stats().duplicates.load(Relaxed),
             failed_logins: self.front.logins.failures(),
             rejected_clients: stats.rejected.load(Relaxed),
@@ -250,7 +250,7 @@ impl Observer {
         if let Some(reason) = not_ready.filter(|_| !is_explained()) {
             findings.push(problems::NOT_READY.found(view.this, format!("Node {} is not ready: {reason}.", view.this)));
         }
-        let State { events, problems, shards, wide, threads, .. } = &mut self.state;
+        let State { events, problems, shards, wide, threads, measured, .. } = &mut self.state;
         events.extend(self.front.telemetry.take_events());
         events.extend(problems.update(findings, now));
         events.drain(..events.len().saturating_sub(REPEATED_EVENTS));
@@ -299,15 +299,22 @@ impl Observer {
             resident_bytes: system::resident_bytes().unwrap_or(0),
             max_memory_bytes: max_memory,
             connections: self.front.stats.connected.load(Relaxed),
-            busy_percent: (per_second(totals.busy_nanos - before.busy_nanos) / 10_000_000).min(100) as u8,
+            busy_percent: (per_second(totals.busy_nanos.saturating_sub(before.busy_nanos)) / 10_000_000).min(100) as u8,
             on_disk: self.log.is_some(),
             sync_us: [syncs, totals.syncs].iter().find_map(|syncs| (syncs.sum_nanos / 1000).checked_div(syncs.count())),
             clock_ahead_millis: 0,
         };
         let (driver, node) = (&self.watch.driver, (self.front.threads, process.busy_percent));
+        driver.stats().core_busy_nanos.store(totals.busy_nanos, Relaxed);
         let (threads, full_shard) = threads.measure(driver.stats(), node, now.mono);
-        // If the queue is full, the rules miss one of their twenty reports.
-        let _ = driver.inputs().try_send(Input::FullShard(full_shard));
+        let rate = |count: u64| per_second(count).try_into().unwrap_or(u32::MAX);
+        *measured = Measured {
+            busy_percent: process.busy_percent,
+            full_shard,
+            waited: rate(totals.waited - before.waited),
+            direct: rate(totals.direct - before.direct),
+            wide: rate(totals.wide - before.wide),
+        };
         let counts = [commands.calls, totals.bytes[0] - before.bytes[0], totals.bytes[1] - before.bytes[1]];
         info.rates.iter().zip(counts).for_each(|(rate, count)| rate.store(per_second(count), Relaxed));
         info.subscribed.iter().zip(status.subscribed).for_each(|(shown, count)| shown.store(count as u64, Relaxed));

@@ -38,7 +38,7 @@ pub(super) struct ThreadMeter {
 }
 
 impl ThreadMeter {
-    /// Since the last call, for a node with so many `threads`. Also returns [`crema_shard::Input::FullShard`].
+    /// Since the last call, for a node with so many `threads`. Also returns [`crema_shard::Measured::full_shard`].
     pub(super) fn measure(
         &mut self,
         stats: &DriverStats,

@@ -3,7 +3,7 @@
 use super::overview::*;
 use super::problems::{self, CLOCK_SKEW, KINDS, NOT_READY, Problems, counted, is_live};
 use super::report::{Report, type_rows};
-use super::upgrade;
+use super::{shard_count, upgrade};
 use crema_core::{MonoTime, NodeId, Now, ShardId};
 use crema_shard::histogram::Histogram;
 use crema_shard::{RoutingView, Standing};
@@ -181,6 +181,7 @@ impl Cluster {
             wide: self.wide(),
             last_backup_ms: self.reports.values().filter_map(|report| report.last_backup_ms).max(),
             upgrade: upgrade::reminder(&self.view),
+            shard_count_reason: shard_count::explain(&self.view),
             events: self.events.clone(),
         }
     }

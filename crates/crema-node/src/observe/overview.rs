@@ -34,6 +34,9 @@ pub(crate) struct Overview {
     /// What to do about an upgrade that is not finalised. Commands are in backticks.
     #[serde(default)]
     pub upgrade: Option<String>,
+    /// Why the cluster has its number of shards, and which nodes are unused.
+    #[serde(default)]
+    pub shard_count_reason: Option<String>,
     /// The newest first.
     pub events: Vec<Event>,
 }
@@ -122,7 +125,7 @@ pub(crate) struct Process {
     /// Null without `max_memory`.
     pub max_memory_bytes: Option<u64>,
     pub connections: u64,
-    /// How much of its time the core thread spends in the driver, from 0 to 100.
+    /// The part of the time in which the core thread works or waits for a processor, from 0 to 100.
     pub busy_percent: u8,
     /// Whether it has a data directory.
     pub on_disk: bool,

@@ -29,6 +29,7 @@ mod resending;
 mod reserved;
 pub(crate) mod script_errors;
 mod sync;
+mod traffic;
 mod upkeep;
 mod window;
 

@@ -2,6 +2,8 @@
 
 use super::{ProcessorTime, Resident};
 use std::fs::read_to_string;
+use std::path::PathBuf;
+use std::time::Duration;
 
 /// The roots of both versions of control groups. In a container, they have its limits.
 const ROOT_GROUPS: &str = "1:memory:/\n0::/";
@@ -86,9 +88,27 @@ pub(super) fn processor_time() -> Option<ProcessorTime> {
     Some(ProcessorTime { user: seconds()?, system: seconds()? })
 }
 
+/// A thread of this process.
+#[derive(Debug)]
+pub(crate) struct Thread(Option<PathBuf>);
+
+impl Thread {
+    pub(crate) fn current() -> Thread {
+        Thread(std::fs::canonicalize("/proc/thread-self").ok())
+    }
+
+    /// For how long it has run, or has waited for a processor. The pauses of a container's quota count as waits.
+    pub(crate) fn runnable_time(&self) -> Option<Duration> {
+        let text = read_to_string(self.0.as_ref()?.join("schedstat")).ok()?;
+        let mut nanos = text.split_whitespace().map(|field| field.parse::<u64>().ok());
+        // Some sandboxes have the file, and count nothing.
+        Some(Duration::from_nanos(nanos.next()?? + nanos.next()??)).filter(|time| !time.is_zero())
+    }
+}
+
 /// The file of this program. Without `/proc`, it is the name under which the program was started.
 #[cfg(feature = "cli")]
-pub(crate) fn program() -> std::io::Result<std::path::PathBuf> {
+pub(crate) fn program() -> std::io::Result<PathBuf> {
     std::env::current_exe().or_else(|error| std::env::args_os().next().map(Into::into).ok_or(error))
 }
 

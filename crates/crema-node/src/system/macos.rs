@@ -39,6 +39,21 @@ pub(super) fn processor_time() -> Option<ProcessorTime> {
     Some(ProcessorTime { user: usage.ri_user_time as f64 * unit, system: usage.ri_system_time as f64 * unit })
 }
 
+/// A thread of this process.
+#[derive(Debug)]
+pub(crate) struct Thread;
+
+impl Thread {
+    pub(crate) fn current() -> Thread {
+        Thread
+    }
+
+    /// macOS does not report for how long a thread has waited for a processor.
+    pub(crate) fn runnable_time(&self) -> Option<std::time::Duration> {
+        None
+    }
+}
+
 /// The file of this program.
 #[cfg(feature = "cli")]
 pub(crate) fn program() -> std::io::Result<std::path::PathBuf> {

@@ -9,7 +9,7 @@ mod platform;
 
 #[cfg(feature = "cli")]
 pub(crate) use platform::program;
-pub(crate) use platform::{container_bytes, open_files, threads};
+pub(crate) use platform::{Thread, container_bytes, open_files, threads};
 
 use rustix::time::{ClockId, clock_gettime};
 

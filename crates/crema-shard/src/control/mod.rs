@@ -23,7 +23,7 @@ use crate::cluster::bootstrap::{Bootstrap, BootstrapConfig, Decision};
 use crate::cluster::table::MetaState;
 use crate::context::{Context, ControlContext};
 use crate::effect::Note;
-use crate::message::Control;
+use crate::message::{Control, Load, LoadDetail};
 use crate::operator::{RecoverRequest, VoterError};
 use crema_core::mutant::{Mutant, planted};
 use crema_core::{Incarnation, MonoTime, NodeId, Now};
@@ -142,8 +142,10 @@ impl ControlPlane {
             Control::Reshape(change) => shaping::ask_for_change(cx, change, false, now),
             Control::Divided(report) => shaping::take_divided(cx, report),
             Control::United(report) => shaping::take_united(cx, report),
+            Control::DetailedLoad(load, detail) => self.shaping.hear(from, Load { detail, ..load }, now.mono),
             Control::LoadWithFullShard(load, shard) => {
-                self.shaping.hear(from, crate::message::Load { full_shard: Some(shard), ..load }, now.mono)
+                let detail = LoadDetail { full_shard: Some(shard), ..LoadDetail::default() };
+                self.shaping.hear(from, Load { detail, ..load }, now.mono)
             }
             Control::Load(load) => self.shaping.hear(from, load, now.mono),
             Control::Approve { round, nodes, approved } => {
@@ -200,7 +202,7 @@ impl ControlPlane {
                 self.placing.lead_at(self.shaping.homes(cx, now));
                 // A change of the shards also changes the plan.
                 if !self.shaping.plan_changes(cx, self.placing.groups_to_move(cx), now) {
-                    self.placing.plan_moves(cx, !self.shaping.may_split_again(now.mono), now);
+                    self.placing.plan_moves(cx, !self.shaping.awaits_new_leader(cx, now.mono), now);
                 }
                 self.placing.auto_voters(cx, now);
             }

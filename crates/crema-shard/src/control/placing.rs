@@ -406,7 +406,7 @@ impl Placing {
                 *seen = (here, now.mono);
             }
         }
-        // One at a time, and only when no group moves.
+        // One change at a time, and only when no group moves.
         if self.groups_to_move(cx) > 0 || self.approval_under_way(cx, now) {
             return;
         }
@@ -422,11 +422,13 @@ impl Placing {
             self.propose_approval(cx, vec![node], false, false, now);
             return;
         }
-        let new = state.nodes.iter().find(|(n, r)| {
+        // Each number of voters has other ranges, so they come together.
+        let new = state.nodes.iter().filter(|(n, r)| {
             auto.add && !r.approved && !r.declined && !r.draining && r.incarnation != NO_INCARNATION && lasts(n, true)
         });
-        if let Some((node, _)) = new {
-            self.propose_approval(cx, vec![*node], true, false, now);
+        let new = Vec::from_iter(new.map(|(node, _)| *node));
+        if !new.is_empty() {
+            self.propose_approval(cx, new, true, false, now);
         }
     }
 }

@@ -4,10 +4,10 @@
 use crate::cluster::table::{Divided, MetaCommand, MetaState};
 use crate::context::{Context, ControlContext};
 use crate::message::{Control, Load, United};
-use crate::reshape::rules::{REPORT_PERIOD, Rules};
+use crate::reshape::reports::REPORT_PERIOD;
+use crate::reshape::rules::{Rules, Wanted, allows_homes};
 use crate::reshape::split;
 use crate::shape::{Change, Goal, Objection, Reason};
-use crema_core::version::RUN_VERSION;
 use crema_core::{Epoch, MonoTime, NodeId, Now, ShardId};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -20,8 +20,8 @@ const CANCEL_AFTER: Duration = Duration::from_secs(10);
 const CANCEL_AT_LATEST: Duration = Duration::from_secs(600);
 /// After a recovery, each shard has so long to report the splits that the table lacks.
 const REPORTS_WITHIN: Duration = Duration::from_secs(2);
-/// After a split by the rules, they know the new sizes within this time.
-const SIZES_WITHIN: Duration = Duration::from_secs(3);
+/// After a split, the new shard has a leader within this time.
+const LEADER_WITHIN: Duration = Duration::from_secs(3);
 
 /// Only the meta group's leader uses it.
 #[derive(Default)]
@@ -36,14 +36,15 @@ pub(crate) struct Shaping {
     obstacle: Option<Objection>,
     /// When it has first known all leaders.
     led_since: Option<MonoTime>,
-    /// When a split by the rules was last open.
+    /// When a split was last open.
     splitting_at: Option<MonoTime>,
 }
 
 impl Shaping {
-    /// Each split changes where replicas belong, so moves wait for the last one.
-    pub(super) fn may_split_again(&self, now: MonoTime) -> bool {
-        self.splitting_at.is_some_and(|at| now.since(at) < SIZES_WITHIN)
+    /// The next split needs the leader of the last one's child. Each split changes where replicas belong, so moves wait.
+    pub(super) fn awaits_new_leader(&self, cx: &Context, now: MonoTime) -> bool {
+        self.splitting_at.is_some_and(|at| now.since(at) < LEADER_WITHIN)
+            && cx.state.as_deref().is_some_and(|state| !knows_all_leaders(cx, state))
     }
 
     pub(super) fn obstacle_in_words(&self) -> Option<String> {
@@ -56,12 +57,9 @@ impl Shaping {
 
     /// The nodes that should lead some shards, because their requests enter there.
     pub(super) fn homes(&mut self, cx: &Context, now: Now) -> &BTreeMap<ShardId, NodeId> {
-        match cx
-            .state
-            .as_deref()
-            .filter(|state| state.shape.goal == Goal::Rules && state.cluster_version >= RUN_VERSION)
-        {
-            Some(state) => self.rules.homes.adopt(state, now),
+        match cx.state.as_deref().filter(|state| state.shape.goal == Goal::Rules) {
+            Some(state) if allows_homes(state) => self.rules.homes.adopt(state, now),
+            Some(_) => self.rules.homes.clear(),
             None => self.rules.homes = Default::default(),
         }
         self.rules.homes.nodes()
@@ -75,7 +73,7 @@ impl Shaping {
     pub(super) fn plan_changes(&mut self, cx: &mut ControlContext<'_>, groups_to_move: usize, now: Now) -> bool {
         let Some(state) = cx.state.clone() else { return false };
         self.watch_merge(cx, &state, now);
-        if state.shape.split.is_some() && state.shape.goal == Goal::Rules {
+        if state.shape.split.is_some() {
             self.splitting_at = Some(now.mono);
         }
         // Each change needs checkpoints.
@@ -92,24 +90,25 @@ impl Shaping {
         if led_for.is_none_or(|time| state.recovery.is_some() && time < REPORTS_WITHIN) {
             return false;
         }
-        let next = match state.shape.goal {
-            Goal::Count(count) => state.steps_to(count).first().map(|step| (*step, Reason::Count)),
-            _ if self.decided.is_some_and(|last| is_recent(last, REPORT_PERIOD)) => None,
+        let mut wanted: Vec<Wanted> = match state.shape.goal {
+            Goal::Count(count) => Vec::from_iter(state.steps_to(count).first().map(|step| (*step, Reason::Count))),
+            _ if self.decided.is_some_and(|last| is_recent(last, REPORT_PERIOD)) => return false,
             _ => {
                 self.decided = Some((state.epoch, now.mono));
                 let is_settled = groups_to_move + state.changes_open() == 0;
                 self.rules.decide(&state, is_settled, now)
             }
         };
-        let Some((change, reason)) = next else { return false };
-        if matches!(change, Change::Merge(left, right) if waits_for_disk(cx, &state, [left, right], reason)) {
-            return false;
-        }
+        wanted.retain(|(change, reason)| {
+            !matches!(*change, Change::Merge(left, right) if waits_for_disk(cx, &state, [left, right], *reason))
+        });
+        let possible = wanted.iter().find(|(change, _)| obstacle(cx, &state, *change, now).is_none());
+        let Some(&(change, reason)) = possible.or(wanted.first()) else { return false };
         let obstacle = obstacle(cx, &state, change, now);
         match (obstacle, std::mem::replace(&mut self.obstacle, obstacle)) {
             (None, _) => {
                 self.proposed = Some((state.epoch, now.mono));
-                self.splitting_at = matches!(reason, Reason::Nodes | Reason::Size).then_some(now.mono);
+                self.splitting_at = matches!(change, Change::Split(..)).then_some(now.mono);
                 propose_change(cx, change, reason, now);
             }
             // No move will make room any more.
@@ -167,7 +166,7 @@ fn obstacle(cx: &Context, state: &MetaState, change: Change, now: Now) -> Option
 /// Both shards of a merge would pause for the slowest disk. Only an operator may want that.
 pub(crate) fn waits_for_disk(cx: &Context, state: &MetaState, pair: [ShardId; 2], reason: Reason) -> bool {
     let nodes = pair.into_iter().flat_map(|shard| state.replicas(shard)).map(|replica| replica.node);
-    matches!(reason, Reason::Idle | Reason::CrossShard | Reason::Home) && cx.disks.has_waits(nodes)
+    !matches!(reason, Reason::Operator | Reason::Count) && cx.disks.has_waits(nodes)
 }
 
 fn missing_node(cx: &Context, state: &MetaState, pair: [ShardId; 2]) -> Option<NodeId> {

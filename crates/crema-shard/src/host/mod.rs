@@ -176,9 +176,7 @@ impl Host {
             }
             Input::DiskSpace(space) => self.space.measured(cx, space),
             Input::MemoryShare(share) => self.set_memory_share(now, share),
-            Input::Busy(percent) => self.load.busy_percent = percent,
-            Input::FullShard(shard) => self.load.full_shard = shard,
-            Input::Waited(requests) => self.load.waited = self.load.waited.saturating_add(requests),
+            Input::Measured(measured) => self.load.measure(measured, now.mono),
             Input::JobAsks(id, question) => {
                 self.transactions.take_question(cx, self.clients.slots(), now, id, question)
             }
@@ -194,6 +192,7 @@ impl Host {
                 cx.replicas.lead(id.shard, &mut cx.out, |leading, _, _| leading.leader.job_works(id));
             }
             Input::JobDone(id, result) => {
+                self.load.count_wide_scripts(result.as_ref().map_or(0, |result| result.wide_requests));
                 cx.replicas.job_done(id, result, &mut cx.out);
                 if cx.busy_shards.contains(id.shard, now.mono) {
                     // Before the script's reply, because its client may write again at once.
@@ -354,7 +353,10 @@ impl Host {
         self.advance_reshaping(now);
         match self.load.report(&self.cx, self.transactions.counts().requests, now) {
             Some((leader, load)) if leader == self.cx.config.node => self.control.shaping.hear(leader, load, now.mono),
-            Some((leader, load)) => self.cx.control(leader, &Control::of_load(load)),
+            Some((leader, load)) => {
+                let version = self.cx.state.as_ref().map_or(0, |state| state.cluster_version);
+                self.cx.control(leader, &Control::of_load(load, version));
+            }
             None => {}
         }
         self.control.tick_balance(&mut self.cx.for_control(), now);

@@ -5,6 +5,7 @@ use super::{Health, KIND_CONTROL, NodeAddrs, Report, read};
 use crate::limits::{MAX_NODES, MAX_REPLICAS, MAX_SHARDS, bounded_vec};
 use bytes::Bytes;
 use crema_core::extras::splits::{Birth, Merge};
+use crema_core::version::{LOAD_DETAIL_VERSION, THREAD_VERSION};
 use crema_core::wire::put;
 use crema_core::{ClusterUuid, CodecError, Epoch, Incarnation, MonoTime, NodeId, ReplicaId, ShardId, Term};
 use serde::{Deserialize, Serialize};
@@ -310,6 +311,8 @@ pub enum Control {
     LagsBehindMessages,
     /// From the meta group's leader. Needs cluster version 17.
     TableFork(TableFork),
+    /// As [`Control::Load`]. Needs cluster version 18.
+    DetailedLoad(super::Load, super::LoadDetail),
 }
 
 /// The log of the meta group has not produced the receiver's table.
@@ -327,10 +330,14 @@ pub struct TableFork {
 }
 
 impl Control {
-    pub(crate) fn of_load(load: super::Load) -> Control {
-        match load.full_shard {
-            Some(shard) => Control::LoadWithFullShard(load, shard),
-            None => Control::Load(load),
+    /// With as much as this cluster version can carry.
+    pub(crate) fn of_load(load: super::Load, cluster_version: u32) -> Control {
+        match load.detail {
+            detail if cluster_version >= LOAD_DETAIL_VERSION => Control::DetailedLoad(load, detail),
+            super::LoadDetail { full_shard: Some(shard), .. } if cluster_version >= THREAD_VERSION => {
+                Control::LoadWithFullShard(load, shard)
+            }
+            _ => Control::Load(load),
         }
     }
 }

@@ -12,7 +12,7 @@ pub const SIZES_AT_ONCE: usize = 256;
 /// Since the sender's last one.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Load {
-    /// The part of the time for which its core thread has worked.
+    /// The part of the time for which its core thread has worked, or has waited for a processor.
     pub busy_percent: u8,
     /// Of its clients.
     pub requests: u32,
@@ -24,8 +24,21 @@ pub struct Load {
     /// Of the shards that it leads.
     #[serde(deserialize_with = "bounded_vec::<_, _, SIZES_AT_ONCE>")]
     pub sizes: Vec<Size>,
-    /// See [`crate::Input::FullShard`]. It travels in [`super::Control::LoadWithFullShard`].
+    /// It travels beside the rest, see [`super::Control::DetailedLoad`].
     #[serde(skip)]
+    pub detail: LoadDetail,
+}
+
+/// What a [`Load`] lacks before cluster version 18.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LoadDetail {
+    /// The part of the time for which transactions have paused one of the shards that it leads.
+    pub paused_percent: u8,
+    /// The requests of clients that ask the leaders.
+    pub direct: u32,
+    /// The scripts and the pipelined commands that would cross shards if each slot had one.
+    pub wide: u32,
+    /// See [`crate::Measured::full_shard`].
     pub full_shard: Option<ShardId>,
 }
 
@@ -36,7 +49,7 @@ pub struct Sample {
     pub first: Slot,
     /// The highest one.
     pub last: Slot,
-    /// Whether it can use further slots, as a script does.
+    /// Whether it can use further slots, as a script does. From cluster version 18 on, [`LoadDetail::wide`] counts that.
     pub has_undeclared_keys: bool,
 }
 

@@ -80,6 +80,11 @@ impl WriteGate {
         }
     }
 
+    /// Whether a cross-shard transaction has paused the shard.
+    pub(crate) fn is_in_transaction(self) -> bool {
+        matches!(self, WriteGate::Locked | WriteGate::Prepared | WriteGate::Outcome)
+    }
+
     /// Whether the leader proposes nothing of its queue, not even entries without a client.
     pub fn pauses_all(self) -> bool {
         use WriteGate::*;

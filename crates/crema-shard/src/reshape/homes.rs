@@ -2,7 +2,7 @@
 //!
 //! Only the meta group's leader knows the homes. The table shows them as the order of each shard's replicas.
 
-use super::reports::{HOLD, IDLE_PER_S, LASTING_REPORTS, RECENT, Reports, SATURATED_PERCENT};
+use super::reports::{IDLE_PER_S, LASTING_REPORTS, LEAST_AGE, RECENT, Reports, recent};
 use crate::cluster::placement::assign_to;
 use crate::cluster::table::{MetaState, ShardPlacement};
 use crate::message::Load;
@@ -33,33 +33,33 @@ pub(crate) struct Homes {
 /// The node at which the most requests for some slots have entered in the last seconds.
 struct BusiestNode {
     node: NodeId,
+    /// Its part of all requests for these slots. Those of clients that ask the leaders count for no node.
     share: f64,
-    /// It has reported in each of these seconds, and was not saturated.
-    has_room: bool,
-    /// Cluster clients follow the leaders. So only requests at other nodes are a reason to move.
+    /// It has reported some in each of these seconds.
+    has_lasted: bool,
+    /// Before cluster version 18, clients that ask the leaders look like others. So only requests at other nodes are a
+    /// reason to move.
     has_led: bool,
 }
 
 impl BusiestNode {
     /// `None` if there were too few requests to tell.
     fn of(shard: ShardId, placed: &ShardPlacement, reports: &Reports, now: MonoTime) -> Option<BusiestNode> {
-        let recent = |node: &NodeId| {
-            let last = reports[node].iter().rev().take(LASTING_REPORTS);
-            last.filter(move |(at, _)| now.since(*at) < RECENT).map(|(_, load)| load)
-        };
+        let last = |node: &NodeId| recent(&reports[node], now);
         let samples = |load: &Load| load.samples.iter().filter(|sample| placed.range.contains(sample.first)).count();
-        let requests = |load: &Load| f64::from(load.requests) * samples(load) as f64 / load.samples.len().max(1) as f64;
-        let rates = Vec::from_iter(reports.keys().map(|node| (recent(node).map(requests).sum::<f64>(), node)));
-        let (all, (most, node)) =
-            (rates.iter().map(|(rate, _)| rate).sum::<f64>(), *rates.iter().max_by(|a, b| a.0.total_cmp(&b.0))?);
+        let in_shard = |load: &Load| samples(load) as f64 / load.samples.len().max(1) as f64;
+        let requests = |load: &Load| f64::from(load.requests) * in_shard(load);
+        let entering = |load: &Load| f64::from(load.requests.saturating_sub(load.detail.direct)) * in_shard(load);
+        let rates = reports.keys().map(|node| (last(node).map(entering).sum::<f64>(), node));
+        let (most, node) = rates.max_by(|a, b| a.0.total_cmp(&b.0))?;
+        let all = reports.keys().flat_map(last).map(requests).sum::<f64>();
         let is_enough = all >= IDLE_PER_S * LASTING_REPORTS as f64
-            && reports.keys().flat_map(recent).map(samples).sum::<usize>() >= LEAST_SAMPLES;
+            && reports.keys().flat_map(last).map(samples).sum::<usize>() >= LEAST_SAMPLES;
         is_enough.then(|| BusiestNode {
             node: *node,
             share: most / all,
-            has_room: recent(node).filter(|load| samples(load) > 0).count() == LASTING_REPORTS
-                && recent(node).all(|load| load.busy_percent < SATURATED_PERCENT),
-            has_led: recent(node).flat_map(|load| &load.sizes).any(|size| size.shard == shard),
+            has_lasted: last(node).filter(|load| samples(load) > 0).count() == LASTING_REPORTS,
+            has_led: last(node).flat_map(|load| &load.sizes).any(|size| size.shard == shard),
         })
     }
 }
@@ -86,15 +86,21 @@ impl Homes {
         }
     }
 
+    /// Ends all homes.
+    pub(crate) fn clear(&mut self) {
+        self.nodes.clear();
+        self.unconfirmed.clear();
+    }
+
     /// Gives and takes homes by the last reports.
     pub(super) fn follow(&mut self, state: &MetaState, reports: &Reports, now: MonoTime) {
         let has_replica = |shard, node| state.replicas(shard).iter().any(|replica| replica.node == node);
-        let is_stale = |shard| self.unconfirmed.get(&shard).is_some_and(|since| now.since(*since) >= HOLD);
+        let is_stale = |shard| self.unconfirmed.get(&shard).is_some_and(|since| now.since(*since) >= LEAST_AGE);
         self.nodes.retain(|shard, home| has_replica(*shard, *home) && !is_stale(*shard) && !is_for_load(state, *shard));
         self.unconfirmed.retain(|shard, _| self.nodes.contains_key(shard));
-        self.changed.retain(|_, at| now.since(*at) < HOLD);
+        self.changed.retain(|_, at| now.since(*at) < LEAST_AGE);
         for (shard, placed) in state.live() {
-            let Some(BusiestNode { node, share, has_room, has_led }) = BusiestNode::of(shard, placed, reports, now)
+            let Some(BusiestNode { node, share, has_lasted, has_led }) = BusiestNode::of(shard, placed, reports, now)
             else {
                 continue;
             };
@@ -106,7 +112,7 @@ impl Homes {
                 self.nodes.remove(&shard);
             } else if home == Some(node) {
                 self.unconfirmed.remove(&shard);
-            } else if share >= MOST && has_room && would_move && may_move {
+            } else if share >= MOST && has_lasted && would_move && may_move {
                 tracing::info!(%shard, %node, "most requests of a shard enter at one node, so its leader moves there");
                 self.nodes.insert(shard, node);
                 self.changed.insert(shard, now);
@@ -124,7 +130,7 @@ impl Homes {
         };
         let enters_there = |(shard, placed)| {
             BusiestNode::of(shard, placed, reports, now).map(|busiest| {
-                Some(busiest.node) == preferred_leader(left) && busiest.share >= MOST && busiest.has_room
+                Some(busiest.node) == preferred_leader(left) && busiest.share >= MOST && busiest.has_lasted
             })
         };
         let verdicts = [(pair[0], left), (pair[1], right)].map(enters_there);
@@ -140,13 +146,6 @@ impl Homes {
     pub(super) fn keep(&mut self, state: &MetaState, shard: ShardId) {
         self.nodes.extend(state.shard(shard).and_then(preferred_leader).map(|node| (shard, node)));
     }
-}
-
-/// Whether many requests enter at other nodes than that with the most, for some shard.
-pub(super) fn is_spread(state: &MetaState, reports: &Reports, now: MonoTime) -> bool {
-    state
-        .live()
-        .any(|(shard, placed)| BusiestNode::of(shard, placed, reports, now).is_some_and(|busiest| busiest.share < MANY))
 }
 
 /// Whether it is a half of a split for load, whose leaders should differ.

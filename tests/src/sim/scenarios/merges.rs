@@ -5,6 +5,7 @@ use super::*;
 use crate::sim::scripts::run_job;
 use crema_shard::replica::WriteGate;
 use crema_shard::shape::{Change, Goal, Objection, Reason};
+use std::collections::BTreeSet;
 
 pub(super) const RIGHT: ShardId = ShardId(1);
 pub(super) const MERGE: Change = Change::Merge(SHARD, RIGHT);
@@ -196,8 +197,7 @@ fn the_rules_give_each_new_node_a_shard_to_lead() {
     let mut s = Scenario::with_shards(Options { shards: 3, spares: 3, has_rules: true, ..Options::default() }, |_| {});
     let all = Vec::from_iter((1..=6).map(NodeId));
     s.world.change_voters(NodeId(1), &all[3..], true);
-    let leaders =
-        |w: &World| std::collections::BTreeSet::from_iter(w.shards().into_iter().filter_map(|id| w.leader(id)));
+    let leaders = |w: &World| BTreeSet::from_iter(w.shards().into_iter().filter_map(|id| w.leader(id)));
     s.wait(60_000, "six leaders", |w| has_shards(w, 6) && leaders(w).len() == 6);
     assert_eq!(s.world.newest_view().unwrap().shape.reason, Reason::Nodes);
 }
@@ -220,7 +220,7 @@ fn a_number_of_shards_that_does_not_fit_is_refused() {
 }
 
 #[test]
-fn a_full_cluster_splits_before_it_moves_data_to_new_nodes() {
+fn a_full_cluster_makes_equal_ranges_before_it_moves_data_to_new_nodes() {
     for spares in [1, 2] {
         let mut s = with_keys(Options { shards: 3, spares, has_rules: true, ..Options::default() }, 430);
         s.world.change_voters(NodeId(1), &Vec::from_iter((4..4 + spares).map(NodeId)), true);
@@ -228,8 +228,13 @@ fn a_full_cluster_splits_before_it_moves_data_to_new_nodes() {
             w.host(node).unwrap().status().shards.iter().flat_map(|shard| &shard.own).map(|own| own.keys).sum()
         };
         s.wait(60_000, "the first move", |w| keys_on(w, NodeId(4)) > 0);
-        let shards = s.world.newest_view().unwrap().shards.len();
+        let view = s.world.newest_view().unwrap();
+        let is_for_size = |id| view.lineage.origin(id).is_some_and(|origin| origin.reason == Reason::Size);
+        let starts = view.shards.iter().filter(|shard| !is_for_size(shard.id)).map(|shard| shard.range.start);
+        let equal = crema_shard::cluster::placement::arcs(3 + spares as u32).into_iter().map(|range| range.start);
+        assert_eq!(BTreeSet::from_iter(starts), BTreeSet::from_iter(equal));
         s.run(20_000);
+        let shards = s.world.newest_view().unwrap().shards.len();
         assert!(has_shards(&s.world, shards) && s.world.host(NodeId(1)).unwrap().moves_open() == 0);
         let most = s.world.ids().into_iter().map(|node| keys_on(&s.world, node)).max().unwrap();
         assert!(most * (3 + spares) * 10 <= 430 * 3 * 12, "{most} keys on a node, in {shards} shards");
@@ -238,15 +243,18 @@ fn a_full_cluster_splits_before_it_moves_data_to_new_nodes() {
 
 #[test]
 fn the_rules_begin_no_merge_while_a_disk_is_slow() {
-    let mut s = Scenario::with_shards(Options { shards: 4, has_rules: true, ..Options::default() }, |_| {});
+    let mut s = Scenario::with_shards(Options { shards: 6, ..Options::default() }, |_| {});
     (s.world.conditions.persist_at, s.world.conditions.persist) = (Some(NodeId(3)), Some((400 * MS, 450 * MS)));
-    for _ in 0..30 {
+    for second in 0..30 {
+        if second == 10 {
+            s.world.reshape(NodeId(1), Change::Aim(Goal::Rules));
+        }
         s.expect(NodeId(1), "k", set("v"), Reply::Ok);
         s.run(1_000);
-        assert!(has_shards(&s.world, 4) && s.world.newest_view().unwrap().shape.merge.is_none());
+        assert!(has_shards(&s.world, 6) && s.world.newest_view().unwrap().shape.merge.is_none());
     }
     s.world.conditions.persist = None;
-    s.wait(30_000, "the idle shards merge", |w| has_shards(w, 3));
+    s.wait(30_000, "a shard for each node", |w| has_shards(w, 3));
 }
 
 #[test]

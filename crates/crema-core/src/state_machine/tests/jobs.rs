@@ -189,6 +189,14 @@ fn copies_and_writes_after_a_gap_do_not_run() {
 }
 
 #[test]
+fn a_job_counts_the_requests_whose_scripts_use_several_slots() {
+    // Each of these databases has one slot.
+    let scripts = [["incr a", "get b"], ["get a", "copy a b db 2"], ["incr b", "get b"], ["move b 3", "get b"]];
+    let job = Rig::new().numbered_job(0, (1..).zip(scripts.map(|lines| script(&lines))), 5_000);
+    assert_eq!(job.run(&mut Lines, Rc::new(OnlyOwnShard)).wide_requests, 2);
+}
+
+#[test]
 fn no_request_sees_the_writes_of_an_unfinished_script() {
     let mut r = Rig::new();
     let transaction = with_op("incr k", |incr| script_after(&[incr], &["incr k", "fail"]));

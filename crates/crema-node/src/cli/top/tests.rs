@@ -49,6 +49,7 @@ pub(in crate::cli) fn example(shards: u32, n: u64, word: &str) -> Overview {
         wide: Default::default(),
         last_backup_ms: None,
         upgrade: None,
+        shard_count_reason: None,
         hot_keys: vec![HotKey { db: 0, key: format!("cart:7{word}"), slot: 1, commands_per_s: n }],
         events: vec![overview::Event { at_ms: 1, kind: EventKind::Node, text: format!("Node 3 has joined{word}") }],
     }

@@ -32,6 +32,7 @@ mod coordination;
 mod documents;
 mod driver;
 mod handles;
+mod leaders;
 mod operate;
 mod remote;
 

@@ -548,6 +548,7 @@ function showMap() {
   const { shards } = state.overview;
   $("no-shards").hidden = shards.length > 0;
   $("map-and-shard").hidden = shards.length === 0;
+  $("shard-count").replaceChildren(...withCode(state.overview.shard_count_reason ?? ""));
   if (shards.length === 0) return;
   const [canvas, layout, colours, mode] = [$("map"), mapLayout(), palette(), chosen("mode")];
   const colouring = mode === "leader" ? leaderColouring() : heatColouring(MEASURES[mode]);

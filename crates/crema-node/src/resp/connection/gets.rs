@@ -8,6 +8,7 @@
 use super::input::Input;
 use super::link::Link;
 use super::probe::Probe;
+use super::traffic::ClientKind;
 use crate::clock;
 use crate::resp::client::{ClientState, Replies};
 use crate::resp::shared::ListenerKind;
@@ -103,6 +104,8 @@ impl GetGroup<'_> {
             (written[count], count) = (reply, count + 1);
         }
         let (clock, mut counts, mut end) = (clock::mono(), Counts::default(), 0);
+        let rule = self.link.front.pipeline_order.rule(self.link.kind, self.view);
+        let routing = ClientKind::of(self.link.kind, rule, self.state, self.view);
         for (wanted, Written { seen, expire_at, start, is_hit }) in group().zip(&written[..count]) {
             // The time also chooses the reads that the replica counts. A later one is safe.
             if !wanted.replica.finish(*seen, *expire_at, MonoTime(clock.0 + counts.calls)) {
@@ -110,6 +113,7 @@ impl GetGroup<'_> {
                 break;
             }
             self.probe.read(&self.link.front, self.now, wanted.key);
+            self.probe.traffic.count(routing, wanted.end < self.input.bytes().len(), || Some(wanted.key.slot));
             (counts.calls, counts.hits, end) = (counts.calls + 1, counts.hits + u64::from(*is_hit), wanted.end);
         }
         if counts.calls > 0 {

@@ -1,5 +1,6 @@
 //! Looks at each command of one connection. For most commands it takes no lock, allocates nothing and reads no clock.
 
+use super::traffic::{ClientKind, CommandCounts};
 use crate::resp::client::{ClientState, Context, Plan};
 use crate::resp::shared::diagnostics::hot_keys::Sampler;
 use crate::resp::shared::diagnostics::slow_log::{ShortKey, Summary};
@@ -13,6 +14,7 @@ use std::time::Duration;
 #[derive(Debug, Default)]
 pub(crate) struct Probe {
     sampler: Sampler,
+    pub(super) traffic: CommandCounts,
     /// Of the commands that wait for shards, in their order.
     in_flight: VecDeque<Summary>,
     /// The first key since MULTI.
@@ -48,6 +50,10 @@ impl Probe {
             shared
                 .hot_keys
                 .offer(&mut self.sampler, ctx.now.mono, state.db, || command.footprint().keys().map(|key| key.bytes));
+        }
+        if has_keys && !failed {
+            let slot = || command.footprint().keys().next().map(|key| key.slot);
+            self.traffic.count(ClientKind::of(ctx.kind, ctx.rule(), state, ctx.view), ctx.is_followed, slot);
         }
         if let Some(multi) = &state.multi {
             if multi.len() == 0 || self.transaction.is_none() {
@@ -124,6 +130,7 @@ impl Probe {
     }
 
     pub(crate) fn flush(&mut self, front: &FrontConfig) {
+        self.traffic.flush(&front.stats);
         if self.slow > 0 {
             front.stats.slow.fetch_add(std::mem::take(&mut self.slow), Relaxed);
         }

@@ -224,6 +224,10 @@ pub struct FrontStats {
     pub holds: AtomicU64,
     /// Commands that waited for earlier ones at other shards.
     pub(crate) pipeline_waits: AtomicU64,
+    /// See [`crema_shard::Measured::direct`].
+    pub(crate) direct_commands: AtomicU64,
+    /// See [`crema_shard::Measured::wide`].
+    pub(crate) wide_commands: AtomicU64,
     /// Clients disconnected because of too little memory.
     pub clients_evicted: AtomicU64,
     /// Subscribers disconnected because they did not read their messages.
@@ -280,6 +284,8 @@ impl Default for FrontStats {
             auth_failures: AtomicU64::default(),
             holds: AtomicU64::default(),
             pipeline_waits: AtomicU64::default(),
+            direct_commands: AtomicU64::default(),
+            wide_commands: AtomicU64::default(),
             clients_evicted: AtomicU64::default(),
             slow_subscribers: AtomicU64::default(),
             data: DataStats::default(),

@@ -10,7 +10,7 @@ use crate::limits::MAX_SHARDS;
 use crate::message::United;
 use crate::shape::{Change, Goal, Objection, Reason};
 use crema_core::extras::changes::Position;
-use crema_core::version::SPLIT_VERSION;
+use crema_core::version::{CANCEL_SPREADS_VERSION, SPLIT_VERSION};
 use crema_core::{ShardId, Slot, WallTime};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -36,6 +36,11 @@ impl Shape {
     /// The shard whose log executes the open change.
     pub fn changing(&self) -> Option<ShardId> {
         self.split.map(|intent| intent.parent).or(self.merge.map(|[left, _]| left))
+    }
+
+    /// Whether the rules keep fewer shards than voters, because that is faster.
+    pub fn is_merged(&self) -> bool {
+        self.goal == Goal::Rules && self.reason.merges_down()
     }
 
     /// Whether this change is the open one.
@@ -131,6 +136,16 @@ impl MetaState {
             .collect()
     }
 
+    /// Whether one of so many equal ranges begins with this shard.
+    pub(crate) fn begins_equal_range(&self, shard: ShardId, count: u32) -> bool {
+        self.shard(shard).is_some_and(|placed| arcs(count.max(1)).iter().any(|arc| arc.start == placed.range.start))
+    }
+
+    /// Otherwise each voter has all data, however many shards there are.
+    pub(crate) fn has_more_voters_than_replicas(&self) -> bool {
+        self.approved().len() > self.replication as usize
+    }
+
     /// How many splits and merges are open or planned.
     pub fn changes_open(&self) -> usize {
         let planned = if let Goal::Count(count) = self.shape.goal { self.steps_to(count).len() } else { 0 };
@@ -221,6 +236,9 @@ impl MetaMachine {
         }
         let state = self.change();
         state.shape.merge = None;
+        if state.cluster_version >= CANCEL_SPREADS_VERSION && state.shape.is_merged() {
+            state.shape.reason = Reason::Nodes;
+        }
         state.note_arrival();
         true
     }

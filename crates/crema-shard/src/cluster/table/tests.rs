@@ -77,6 +77,20 @@ fn a_version_is_finalised_when_all_nodes_know_it() {
 }
 
 #[test]
+fn a_cluster_is_not_merged_after_a_cancelled_merge() {
+    use crate::shape::{Change, Reason};
+    for (cluster_version, is_merged) in [(17, true), (18, false)] {
+        let state = MetaState { cluster_version, ..bootstrapped(3, 3, 3) }.with_rules(true);
+        let (mut m, pair) = (machine(), [ShardId(0), ShardId(1)]);
+        *m.change() = state;
+        let (change, reason) = (Change::Merge(pair[0], pair[1]), Reason::CrossShard);
+        assert!(run(&mut m, MetaCommand::Reshape { change, reason, now: WallTime(1) }) && m.state().shape.is_merged());
+        assert!(run(&mut m, MetaCommand::CancelMerge(pair)));
+        assert_eq!(m.state().shape.is_merged(), is_merged);
+    }
+}
+
+#[test]
 fn an_invalid_table_is_refused_with_the_reason() {
     type Break = fn(&mut MetaState);
     let cases: [(&str, Break); 26] = [
