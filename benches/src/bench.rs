@@ -2,8 +2,8 @@
 
 use crate::findings::Findings;
 use crate::{
-    cache, failover, flood, import, json, large, long, memory, peers, queues, remote, scale, search, shards, soak,
-    split, stages, switch, threads, wide, work,
+    cache, failover, flood, import, json, large, long, machines, memory, peers, queues, remote, scale, search, shards,
+    soak, split, stages, switch, threads, wide, work,
 };
 use crema_tests::process::Result;
 
@@ -15,6 +15,8 @@ pub(crate) enum Bench {
     Cache(cache::Args),
     /// Throughput and latency with several shard counts.
     Shards(shards::Args),
+    /// Throughput of 3 to 9 nodes with equal processor quotas, next to Redis Cluster. Needs root.
+    Machines(machines::Args),
     /// Writes by the numbers of shards and threads: their rate, and the time of the busiest thread.
     Threads(threads::Args),
     /// Longest pause after one node ends.
@@ -61,6 +63,7 @@ impl Bench {
             Bench::Peers(args) => peers::run(args),
             Bench::Cache(args) => cache::run(args),
             Bench::Shards(args) => shards::run(args),
+            Bench::Machines(args) => machines::run(args),
             Bench::Threads(args) => threads::run(args).map(nothing),
             Bench::Failover(args) => failover::run(args),
             Bench::Memory(args) => memory::run(args),

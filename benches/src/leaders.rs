@@ -15,7 +15,12 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(10);
 
 /// Each leader with its keys.
 pub(crate) fn leaders(dev: &Dev, keys: u32) -> Result<Vec<Target>> {
-    let arcs = arcs(dev)?;
+    leaders_at(dev.addrs(Use::RedisCluster)[0], keys)
+}
+
+/// The same, as the server at this address knows them.
+pub(crate) fn leaders_at(addr: SocketAddr, keys: u32) -> Result<Vec<Target>> {
+    let arcs = arcs(addr)?;
     let mut by_addr: BTreeMap<SocketAddr, Vec<u32>> = BTreeMap::new();
     for key in 0..keys {
         by_addr.entry(owner(&arcs, &load::key_name(key))?).or_default().push(key);
@@ -27,12 +32,11 @@ pub(crate) fn leaders(dev: &Dev, keys: u32) -> Result<Vec<Target>> {
 }
 
 pub(crate) fn leader_of(dev: &Dev, key: &str) -> Result<Target> {
-    owner(&arcs(dev)?, key).map(Target::anything)
+    owner(&arcs(dev.addrs(Use::RedisCluster)[0])?, key).map(Target::anything)
 }
 
-fn arcs(dev: &Dev) -> Result<Vec<(u16, u16, SocketAddr)>> {
-    let addrs = dev.addrs(Use::RedisCluster);
-    let mut client = Client::connect(addrs[0], ANSWER_WITHIN).context("connecting to the cluster port")?;
+fn arcs(addr: SocketAddr) -> Result<Vec<(u16, u16, SocketAddr)>> {
+    let mut client = Client::connect(addr, ANSWER_WITHIN).context("connecting to the cluster port")?;
     let slots = client.call("CLUSTER SLOTS").context("CLUSTER SLOTS")?;
     parse_slots(&slots).ok_or_else(|| Failure::new(format!("wrong answer to CLUSTER SLOTS: {slots:?}")))
 }

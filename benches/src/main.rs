@@ -19,6 +19,7 @@ mod large;
 mod leaders;
 mod load;
 mod long;
+mod machines;
 mod memory;
 mod peers;
 mod plot;

@@ -27,7 +27,7 @@ enum Form {
 }
 
 /// In the order of the page.
-pub(super) const SECTIONS: [Section; 10] = [
+pub(super) const SECTIONS: [Section; 11] = [
     Section {
         name: "peers",
         flags: "--only crema,redis,valkey --seconds 3 --rounds 10",
@@ -39,6 +39,12 @@ pub(super) const SECTIONS: [Section; 10] = [
         flags: "--requests 3000000",
         quick_flags: "--requests 100000",
         form: Form::Plot("Rate, hit ratio, latency and memory"),
+    },
+    Section {
+        name: "machines",
+        flags: "--nodes 3,5,7,9 --seconds 1",
+        quick_flags: "--nodes 3 --systems fixed,redis --seconds 1 --rounds 1",
+        form: Form::Plot("Rate by the number of nodes"),
     },
     Section {
         name: "shards",

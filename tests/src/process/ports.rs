@@ -8,10 +8,10 @@ use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::sync::atomic::{AtomicU16, Ordering};
 
 /// Most nodes in a block.
-pub const MAX_NODES: u16 = 6;
+pub const MAX_NODES: u16 = 9;
 const BLOCK: u16 = 1 + 5 * MAX_NODES;
 const FIRST: u16 = 16_384;
-const BLOCKS: u16 = 500;
+const BLOCKS: u16 = 350;
 
 /// The purpose of a port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
