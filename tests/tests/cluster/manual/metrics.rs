@@ -33,7 +33,8 @@ fn dashboard_alerts_and_documents_name_only_metrics_that_exist() {
         let text = std::fs::read_to_string(&file).unwrap();
         for name in words(&text) {
             let fits = |metric: &String| *metric == name || name.ends_with('_') && metric.starts_with(&name);
-            assert!(existing.iter().any(fits), "{name} in {}", file.display());
+            let lacks_source = name.starts_with("crema_process_") && !crema_tests::process::has_proc();
+            assert!(lacks_source || existing.iter().any(fits), "{name} in {}", file.display());
             named += 1;
         }
         for (kind, _) in text.split("kind=\"").skip(1).filter_map(|rest| rest.split_once('"')) {
