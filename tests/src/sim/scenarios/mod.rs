@@ -42,6 +42,7 @@ mod runs;
 mod scripts;
 mod searches;
 mod settings;
+mod shard_count;
 mod sleep;
 mod snapshot_transfers;
 mod spanning_runs;
