@@ -302,7 +302,8 @@ fn panels(args: &Args, results: &Results) -> Vec<Panel> {
                 && *system != System::Fixed
                 && load.client != Client::Pooled
         };
-        let shown = Vec::from_iter(results.iter().filter(|(key, _)| is_shown(key)));
+        let mut shown = Vec::from_iter(results.iter().filter(|(key, _)| is_shown(key)));
+        shown.sort_by_key(|((_, system), _)| *system);
         let name = |(load, system): &(Load, System)| match system {
             System::Redis => (system.name().to_owned(), false),
             _ => (format!("Crema, {}", load.name().split(',').next().unwrap_or_default()), true),
