@@ -92,7 +92,12 @@ impl Traffic {
     /// Whether the wide commands would keep a node at least half as busy as a merge demands, if the shards returned.
     pub(super) fn needs_merge(&self, before: Option<&Traffic>) -> bool {
         match before {
-            Some(before) => before.time() * self.wide_against(before) >= BUSY_PERCENT / 2.0,
+            Some(before) => {
+                let part = self.wide_against(before);
+                // Cheap commands can have taken the place of expensive ones.
+                let busy = (before.busy * part).min(self.busy * self.price_of_spreading());
+                busy.max(before.paused * part) >= BUSY_PERCENT / 2.0
+            }
             None => self.has_busy_node() && self.price_of_spreading() * CLEAR_GAIN >= 1.0,
         }
     }

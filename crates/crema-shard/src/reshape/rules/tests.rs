@@ -186,6 +186,15 @@ fn with_as_many_voters_as_replicas_a_merge_serves_latency_and_stays_until_cluste
 }
 
 #[test]
+fn shards_return_if_as_many_wide_commands_leave_the_nodes_idle() {
+    let mut cluster = Cluster::new(5, 5);
+    assert_eq!(
+        (cluster.run(60, |_| pipelines()), cluster.run(45, |_| Load { busy_percent: 3, ..pipelines() })),
+        (1, 5)
+    );
+}
+
+#[test]
 fn wide_commands_of_the_rust_client_are_not_direct() {
     let load = Load { detail: LoadDetail { direct: 1_000, ..LoadDetail::default() }, ..pipelines() };
     let mut cluster = Cluster::new(5, 5);
