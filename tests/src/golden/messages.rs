@@ -331,7 +331,13 @@ pub(super) fn controls() -> impl IntoIterator<Item = (&'static str, Control)> {
         Control::Load { 0: load() },
         Control::DetailedLoad {
             0: load(),
-            1: crema_shard::message::LoadDetail { paused_percent: 70, direct: 300, wide: 200, full_shard: Some(SHARD) }
+            1: crema_shard::message::LoadDetail {
+                paused_percent: 70,
+                direct: 300,
+                wide: 200,
+                wide_writes: 100,
+                full_shard: Some(SHARD)
+            }
         },
         Control::BacksUp { 0: true },
         Control::Interest { 0: InterestStep::List(crema_core::MonoTime(5_000), vec![7, 300]) },

@@ -65,7 +65,7 @@ impl LoadReporter {
             return None;
         }
         self.next_report = now.mono.after(REPORT_PERIOD);
-        let Sampler { requests, validated_reads, mut samples, .. } = self.sampler.take();
+        let Sampler { requests, validated_reads, wide_writes, mut samples, .. } = self.sampler.take();
         let (pauses, wide_scripts) = (std::mem::take(&mut self.pauses), std::mem::take(&mut self.wide_scripts));
         let (measured, measured_at) = self.measured;
         let measured = if now.mono.since(measured_at) <= 3 * REPORT_PERIOD { measured } else { Measured::default() };
@@ -94,6 +94,7 @@ impl LoadReporter {
                 paused_percent: pauses.most_percent(),
                 direct: measured.direct,
                 wide: measured.wide.saturating_add(wide_scripts),
+                wide_writes: wide_writes.max(wide_scripts),
                 full_shard: measured.full_shard,
             },
         };

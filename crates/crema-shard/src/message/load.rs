@@ -38,6 +38,8 @@ pub struct LoadDetail {
     pub direct: u32,
     /// The scripts and the pipelined commands that would cross shards if each slot had one.
     pub wide: u32,
+    /// The scripts and the writes that have used several slots. Unlike most reads, they would pause shards.
+    pub wide_writes: u32,
     /// See [`crate::Measured::full_shard`].
     pub full_shard: Option<ShardId>,
 }

@@ -15,6 +15,8 @@ pub(crate) struct Sampler {
     pub(crate) requests: u32,
     /// The reads of several shards that have needed no cross-shard transaction.
     pub(crate) validated_reads: u32,
+    /// The writes of several slots, as the samples show them.
+    pub(crate) wide_writes: u32,
     /// The last ones.
     pub(crate) samples: Vec<Sample>,
     until_next: u32,
@@ -55,6 +57,7 @@ impl Sampler {
         if let Some((first, end)) = extents().map(|slots| slots.start).min().zip(extents().map(|slots| slots.end).max())
         {
             let has_undeclared_keys = ops().any(|op| matches!(op, Op::RunScript(_)) || op.has_undeclared_keys());
+            self.wide_writes = self.wide_writes.saturating_add(ONE_IN * u32::from(request.write && first + 1 < end));
             if self.samples.len() == SAMPLES_AT_ONCE {
                 self.samples.remove(0);
             }

@@ -23,6 +23,8 @@ pub(super) struct Traffic {
     all: f64,
     /// These use several slots, or must follow a command for another slot. That does not depend on the shards.
     wide: f64,
+    /// The wide ones that are writes or scripts.
+    wide_writes: f64,
     /// These come from clients that ask the leaders.
     direct: f64,
     /// Whether the present shards have made commands wait for each other in each of these seconds.
@@ -49,6 +51,7 @@ impl Traffic {
             voters: state.approved().len().max(1) as f64,
             all,
             wide,
+            wide_writes: sum(|load| load.detail.wide_writes.into()),
             // The Rust client also sends its wide commands to a leader.
             direct: sum(|load| load.detail.direct.into()).min(all - wide),
             crosses_shards: cross_shard >= IDLE_PER_S / 2.0 && reports.values().any(has_lasted),
@@ -83,9 +86,16 @@ impl Traffic {
         self.wide / before.wide.max(1.0)
     }
 
+    /// The pauses that the present commands would have caused `before`. Most reads cause none, so they count only if there
+    /// were no wide writes.
+    fn pauses_as(&self, before: &Traffic) -> f64 {
+        let had_writes = before.wide_writes > 0.0;
+        before.paused * if had_writes { self.wide_writes / before.wide_writes } else { self.wide_against(before) }
+    }
+
     /// Whether the busiest node of a merged cluster would clearly gain if each voter led a shard.
     pub(super) fn gains_by_spreading(&self, before: Option<&Traffic>) -> bool {
-        let paused = before.map_or(0.0, |before| before.paused * self.wide_against(before));
+        let paused = before.map_or(0.0, |before| self.pauses_as(before));
         self.all >= IDLE_PER_S && paused.max(self.busy * self.price_of_spreading()) <= CLEAR_GAIN * self.busy
     }
 
@@ -93,10 +103,9 @@ impl Traffic {
     pub(super) fn needs_merge(&self, before: Option<&Traffic>) -> bool {
         match before {
             Some(before) => {
-                let part = self.wide_against(before);
                 // Cheap commands can have taken the place of expensive ones.
-                let busy = (before.busy * part).min(self.busy * self.price_of_spreading());
-                busy.max(before.paused * part) >= BUSY_PERCENT / 2.0
+                let busy = (before.busy * self.wide_against(before)).min(self.busy * self.price_of_spreading());
+                busy.max(self.pauses_as(before)) >= BUSY_PERCENT / 2.0
             }
             None => self.has_busy_node() && self.price_of_spreading() * CLEAR_GAIN >= 1.0,
         }

@@ -19,8 +19,6 @@ const REQUESTS_PER_S: u32 = 40;
 enum Load {
     /// Reads of two shards, at nodes that are nearly idle.
     LightReads,
-    /// A fifth of these.
-    FewReads,
     /// Writes of two shards, at busy nodes.
     Pipelines,
     /// Clients that ask the leaders, and keep them busy.
@@ -42,7 +40,7 @@ struct Run {
 impl Load {
     fn request(self) -> &'static str {
         match self {
-            Load::LightReads | Load::FewReads => "mget a b",
+            Load::LightReads => "mget a b",
             Load::Pipelines => "incr a; incr b",
             Load::ClusterClients => "get a",
         }
@@ -52,7 +50,7 @@ impl Load {
     fn measured(self) -> Measured {
         let none = Measured::default();
         match self {
-            Load::LightReads | Load::FewReads => Measured { busy_percent: 3, ..none },
+            Load::LightReads => Measured { busy_percent: 3, ..none },
             Load::Pipelines => Measured { busy_percent: 90, wide: REQUESTS_PER_S, ..none },
             Load::ClusterClients => Measured { busy_percent: 90, direct: REQUESTS_PER_S, ..none },
         }
@@ -74,13 +72,12 @@ impl Run {
         let is_ready = |node: &NodeId| self.s.world.host(*node).is_some_and(|host| host.view().not_ready.is_none());
         let nodes = Vec::from_iter(self.s.world.alive().into_iter().filter(is_ready));
         nodes.iter().for_each(|node| self.s.world.shell_input(*node, Input::Measured(load.measured())));
-        let rate = if load == Load::FewReads { REQUESTS_PER_S / 5 } else { REQUESTS_PER_S };
-        for _ in 0..rate {
+        for _ in 0..REQUESTS_PER_S {
             for node in &nodes {
                 self.sent_writes += u64::from(load == Load::Pipelines);
                 self.open.push((self.s.begin(*node, load.request()), load == Load::Pipelines));
             }
-            self.s.run(1_000 / u64::from(rate));
+            self.s.run(1_000 / u64::from(REQUESTS_PER_S));
             self.check_replies();
         }
     }
@@ -167,14 +164,14 @@ fn light_reads_of_several_shards_leave_each_node_its_shard() {
 
 #[test]
 fn the_shards_follow_the_load_although_nodes_fail() {
-    for seed in 1..=2 {
+    for seed in 1..=4 {
         let mut run = Run::new(Options { seed, ..Options::default() }, true);
         run.expect_leaders(1, Load::Pipelines, 90);
         run.expect_leaders(NODES, Load::ClusterClients, 60);
         run.expect_leaders(1, Load::Pipelines, 120);
         // Each new leader of the meta group waits for the whole hold.
         run.end_faults();
-        run.expect_leaders(NODES, Load::FewReads, 150);
+        run.expect_leaders(NODES, Load::LightReads, 150);
         run.expect_all_writes();
     }
 }

@@ -46,7 +46,7 @@ fn cluster_clients(wide: u32) -> Load {
 
 /// Scripts with undeclared keys, which wait for round trips most of the time.
 fn scripts() -> Load {
-    let detail = LoadDetail { paused_percent: 80, wide: 200, ..LoadDetail::default() };
+    let detail = LoadDetail { paused_percent: 80, wide: 200, wide_writes: 200, ..LoadDetail::default() };
     Load { cross_shard: 200, busy_percent: 15, detail, ..plain() }
 }
 
@@ -259,6 +259,17 @@ fn shards_return_at_once_for_cluster_clients_and_later_when_the_load_has_ended()
             cluster.run(14, |_| load.clone());
             assert!(cluster.has_equal_ranges(), "{first:?}, then {load:?}: {:?}", cluster.changes);
         }
+    }
+}
+
+#[test]
+fn wide_reads_keep_only_a_merge_that_their_own_pauses_have_caused() {
+    let reads = Load { detail: LoadDetail { wide_writes: 0, ..scripts().detail }, ..scripts() };
+    for (cause, after) in [(scripts(), 9), (reads.clone(), 1)] {
+        let mut cluster = Cluster::new(9, 9);
+        assert_eq!(cluster.run(60, |_| cause.clone()), 1);
+        let light = Load { detail: LoadDetail { paused_percent: 0, ..reads.detail }, ..reads.clone() };
+        assert_eq!(cluster.run(90, |_| light.clone()), after);
     }
 }
 
