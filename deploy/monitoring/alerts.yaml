@@ -173,8 +173,15 @@ groups:
         expr: crema_problem{kind="long-script"} == 1
         labels: { severity: warning }
         annotations:
-          summary: A script on {{ $labels.instance }} stopped the writes of a shard.
+          summary: A script of a client of {{ $labels.instance }} stopped the writes of a shard.
           runbook: docs/troubleshooting/long-script.md
+      - alert: CremaOverload
+        expr: crema_problem{kind="overload"} == 1
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: Commands wait at {{ $labels.instance }}, because the shards cannot serve so many.
+          runbook: docs/troubleshooting/overload.md
       - alert: CremaClientsRefused
         expr: crema_problem{kind="clients-refused"} == 1
         labels: { severity: warning }

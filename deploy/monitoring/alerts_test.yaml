@@ -57,6 +57,7 @@ tests:
       - { series: 'crema_problem{job="crema",instance="a",kind="backup-failed"}', values: 1x10 0 }
       - { series: 'crema_problem{job="crema",instance="a",kind="disk-full"}', values: 1x10 0 }
       - { series: 'crema_problem{job="crema",instance="a",kind="disk-low"}', values: 1x10 0 }
+      - { series: 'crema_problem{job="crema",instance="a",kind="overload"}', values: 1x10 0 }
     promql_expr_test:
       - expr: *firing
         eval_time: 10m
@@ -81,6 +82,7 @@ tests:
           - { labels: '{alertname="CremaBackupFailed",instance="a"}', value: 1 }
           - { labels: '{alertname="CremaDiskFull",instance="a"}', value: 1 }
           - { labels: '{alertname="CremaDiskNearlyFull",instance="a"}', value: 1 }
+          - { labels: '{alertname="CremaOverload",instance="a"}', value: 1 }
       - expr: *firing
         eval_time: 12m
         exp_samples: []

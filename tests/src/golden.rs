@@ -92,6 +92,10 @@ use messages::*;
 use operations::operations;
 
 const SHARD: ShardId = ShardId(3);
+const FENCED: crema_core::extras::fences::FencedWrites =
+    crema_core::extras::fences::FencedWrites { shard: SHARD, is_cross_shard_session: true, first: 0, last: 300 };
+/// A list that has only [`FENCED`].
+const FENCE_LIST: &[u8] = &[1, 3, 1, 0, 0xac, 2];
 const AUTHOR: crema_core::extras::author::Author = crema_core::extras::author::Author::Write {
     coordinator: Some(crema_core::ShardId(3)),
     session: crema_core::SessionId(300),
@@ -676,7 +680,12 @@ fn examples() -> Examples {
         with_upload.apply(LogIndex(index), &entry).expect("a valid entry");
     }
     assert_eq!(with_upload.uploads().map(|upload| upload.total).sum::<u64>(), 300);
+    let mut with_fences = machine();
+    let fences = crema_core::operation::fences::SetFences { slot: Slot(300), process: 300, list: FENCE_LIST };
+    with_fences.apply(LogIndex(304), &batch(&[(tag, &[fences.into()])])).expect("a valid entry");
+    assert_eq!(with_fences.terms_for(SHARD).1, [(300, FENCED)]);
     let machines = [
+        ("with fences", with_fences),
         ("with offers", offers::with_offers()),
         ("with a stage", with_upload),
         ("with replies and headroom", with_replies),

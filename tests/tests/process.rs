@@ -52,6 +52,8 @@ mod observing;
 mod operators;
 #[path = "process/order.rs"]
 mod order;
+#[path = "process/overload.rs"]
+mod overload;
 #[path = "process/partial_failures.rs"]
 mod partial_failures;
 #[path = "process/patterns.rs"]

@@ -295,7 +295,8 @@ fn run_in_one_shard(requests: &[JobRequest], engine: &mut dyn Engine, write_set:
         if !exact || i > 0 && write_set.has_done_enough() {
             break;
         }
-        let done = runner.run(ops, if is_cross_shard { Reach::UntilOtherShard } else { Reach::OwnShard });
+        let reach = if is_cross_shard { Reach::UntilOtherShard } else { Reach::OwnShard };
+        let done = write_set.timed(request.tag, || runner.run(ops, reach));
         match write_set.memory.borrow().wanted_room().map_or(done, |bytes| Err(Unfinished::NeedsBytes(bytes))) {
             Ok(is_long) => {
                 result.wide_requests += u32::from(write_set.has_used_several_slots());

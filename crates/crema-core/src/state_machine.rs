@@ -426,7 +426,7 @@ impl StateMachine {
     /// Returns the old keys and values. Drop them on another thread, because it takes time.
     pub fn install(&mut self, restored: StateMachine) -> Arc<Table> {
         let published = self.published.clone();
-        if !self.is_merging() {
+        if !self.unfinished().is_some_and(Unfinished::is_merging) {
             published.cell().changing();
         }
         let mut former = std::mem::replace(self, restored);

@@ -2,7 +2,7 @@
 
 mod requests;
 
-pub use requests::{Destination, Requester, ShardRequest, ShardResult};
+pub use requests::{Destination, Requester, ShardRequest, ShardResult, Work};
 
 use crate::input::{ClientRequest, ConnId, JobId, TaskId, Token};
 use crate::members::Member;
@@ -42,7 +42,7 @@ pub enum ClientResult {
     Reply(Reply),
     /// Not executed: it is safe to retry.
     NotApplied(Refusal),
-    /// It may be executed, now or later. Read before you retry.
+    /// It may be executed, now or later. A later read at this node waits until that is certain.
     Unknown,
     /// Some parts have failed. Each operation, or each shard of [`crate::Target::Ranges`], has its own result.
     Mixed(Box<[ClientResult]>),
@@ -468,7 +468,9 @@ pub struct Effects {
     pub jobs: Vec<(JobId, Job)>,
     /// Other work for such threads. Report each with [`crate::Input::TaskDone`].
     pub tasks: Vec<(TaskId, Runner)>,
-    /// The requests of these connections wait for long work. Their deadlines have moved, at most to these times.
+    /// Requests that were slow themselves. Their completions follow.
+    pub worked: Vec<(ConnId, Work)>,
+    /// The requests of these connections wait for others, or for long work. Their deadlines have moved, at most to these times.
     pub postponed: Vec<(ConnId, MonoTime)>,
     /// Answers to [`crate::Input::JobAsks`].
     pub job_answers: Vec<(JobId, job::Answer)>,
@@ -511,6 +513,7 @@ impl Effects {
         self.checkpoints.clear();
         self.jobs.clear();
         self.tasks.clear();
+        self.worked.clear();
         self.postponed.clear();
         self.job_answers.clear();
         self.sends.clear();
@@ -534,6 +537,7 @@ impl Effects {
             && self.checkpoints.is_empty()
             && self.jobs.is_empty()
             && self.tasks.is_empty()
+            && self.worked.is_empty()
             && self.postponed.is_empty()
             && self.job_answers.is_empty()
             && self.sends.is_empty()

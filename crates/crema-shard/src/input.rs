@@ -130,6 +130,8 @@ pub enum Input {
     },
     /// A client has closed its connection before it had the replies to its writes. They still run.
     ClientLeft,
+    /// A request of a job has worked for so long. It may still run.
+    JobHasWorked(JobId, crema_core::SessionTag, std::time::Duration),
 }
 
 /// What the caller of a backup wants.

@@ -6,6 +6,8 @@ use serde::de::{Deserializer, Error as _, MapAccess, SeqAccess, Visitor};
 use std::collections::BTreeMap;
 use std::marker::PhantomData;
 
+/// A leader does not report a shorter time of a request, see [`crate::effect::Work`].
+pub const LEAST_REPORTED_WORK: std::time::Duration = std::time::Duration::from_millis(1);
 /// A read with a larger reply waits for earlier writes of its lane: every replica computes the replies of logged reads.
 pub const LOGGED_READ_ROOM: u32 = 4 * 1024;
 /// Most nodes in the table.

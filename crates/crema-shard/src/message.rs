@@ -28,6 +28,7 @@ mod event_classes;
 mod health;
 mod load;
 mod nodes;
+pub(crate) mod request_ids;
 mod requests;
 pub mod shared;
 mod ticket;

@@ -159,6 +159,8 @@ pub struct ShardRoute {
     pub term: Term,
     /// Reads this node's replica without the driver; `None` without a replica.
     pub published: Option<Arc<Published>>,
+    /// Whether a write that this node has reported as unknown can still change the shard.
+    pub has_unknown_write: bool,
     /// The term of this node's replica.
     pub own_term: Term,
     /// The replicas by placement, with their nodes.
@@ -167,6 +169,14 @@ pub struct ShardRoute {
     pub down: Option<Down>,
     /// If the disks of its majority are full, how full they are.
     pub disk_room: crate::DiskRoom,
+}
+
+impl ShardRoute {
+    /// This node's replica, for linearizable reads under its lease.
+    #[inline]
+    pub fn readable(&self) -> Option<&Arc<Published>> {
+        self.published.as_ref().filter(|_| !self.has_unknown_write)
+    }
 }
 
 /// A node as this node sees it.
@@ -224,6 +234,7 @@ mod tests {
             range: SlotRange { start, end },
             leader,
             term: Term(5),
+            has_unknown_write: false,
             own_term: Term(own_term),
             ..ShardRoute::default()
         };

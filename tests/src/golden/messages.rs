@@ -184,6 +184,12 @@ pub(super) fn answers() -> impl IntoIterator<Item = (String, Answer)> {
         TxnReport::Outcome { participant: SHARD, has_committed: true },
         TxnReport::LockedAfter { 0: Box::new(held), 1: crema_core::extras::script_clock::ScriptClock(1 << 50) },
         TxnReport::LockedInDoubt { 0: Box::new(held), 1: Default::default(), 2: vec![JOB] },
+        TxnReport::LockedWithFences {
+            0: Box::new(held),
+            1: Default::default(),
+            2: vec![JOB],
+            3: vec![(300, super::FENCED)]
+        },
         TxnReport::Wanted { 0: 7 },
         TxnReport::OfferLogged { 0: LogIndex(300) },
         TxnReport::Appended { replica: ReplicaId(3), term: Term(4), index: LogIndex(300) },
@@ -198,6 +204,7 @@ pub(super) fn answers() -> impl IntoIterator<Item = (String, Answer)> {
         Answer::Working {},
         Answer::NeedsLog {},
         Answer::Kept { 0: 300 },
+        Answer::Worked { micros: 300, stops_writes: true },
         Answer::Larger { 0: 9_000_000 },
         Answer::Txn { 0: Box::new((JOB, TxnReport::GlobalLock)) },
     ]

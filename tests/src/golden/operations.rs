@@ -194,6 +194,8 @@ pub(super) fn operations() -> Vec<(String, Op<'static>)> {
     let call = IndexCall { db: 3, resp3: true, command: visible, allowed: IndexCall::ALL_KEYS };
     add("AskIndex".to_owned(), AskIndex { call, round: &[0, 0] }.into());
     add("PinIndex".to_owned(), PinIndex { db: 3, name: b"i", id: 300 }.into());
+    let list = crate::golden::FENCE_LIST;
+    add("SetFences".to_owned(), crema_core::operation::fences::SetFences { slot: key.slot, process: 300, list }.into());
     add("RunScript.Searcher".to_owned(), call.in_job().into());
     all.extend(collections::operations());
     all

@@ -261,7 +261,12 @@ pub const HUNTS: [Hunt; 80] = [
 ];
 
 /// Random faults seldom meet these. A scenario or a schedule finds each.
-pub const IN_SCENARIOS: [Mutant; 75] = [
+pub const IN_SCENARIOS: [Mutant; 80] = [
+    Mutant::ReadBeforeUnknownWrite,
+    Mutant::LeaseBeforeUnknownWrite,
+    Mutant::FenceIgnored,
+    Mutant::ChildForgetsFences,
+    Mutant::QueueUsesDeadline,
     Mutant::SilentMessageLoss,
     Mutant::OutcomeOverwritten,
     Mutant::DoubtEndsAtNewTime,

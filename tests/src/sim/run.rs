@@ -411,6 +411,7 @@ impl<'a> Run<'a> {
             let verdict = judge(self.load.history(), self.world.options().drift_ppm, Workload::without_search);
             self.failures.extend(verdict.into_failures());
         }
+        self.failures.extend(self.load.check_unknown_writes().err());
         self.failures.extend(self.pipelining.as_ref().and_then(|load| load.pipelines.check().err()));
         Ok(())
     }

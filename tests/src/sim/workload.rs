@@ -4,6 +4,7 @@
 //! register in another database is alone there, so that the database can be flushed.
 
 use super::caches::{Caches, Turn};
+use super::check::settled::{self, Claims, Gateway};
 use super::judge::OWN;
 use super::limits::Limits;
 use super::model::{Command, Ended, Half, Record, Value};
@@ -12,6 +13,7 @@ use super::world::{Finished, MS, Pair, World};
 use crate::history::{self, Operation};
 use bytes::Bytes;
 use crema_core::operation::cross_shard::CrossShard;
+use crema_core::version::FENCE_VERSION;
 use crema_core::{NodeId, OpError, OpsRef, Reply, Run, ShardId};
 use crema_shard::client::request::Routing;
 use crema_shard::sim::rng::Rng;
@@ -83,6 +85,9 @@ pub struct Workload {
     used: Vec<u32>,
     held: BTreeMap<String, Value>,
     history: Vec<Record>,
+    claims: Claims,
+    /// Of the writes in the history.
+    gateways: BTreeMap<usize, Gateway>,
     open: BTreeMap<(ConnId, Token), usize>,
     /// Keys to read shortly before they expire, and the gateway.
     watched: BTreeMap<(u64, String), NodeId>,
@@ -158,6 +163,8 @@ impl Workload {
             held: BTreeMap::new(),
             keys,
             history: Vec::new(),
+            claims: Claims::default(),
+            gateways: BTreeMap::new(),
             open: BTreeMap::new(),
             watched: BTreeMap::new(),
             stamp: 0,
@@ -171,6 +178,11 @@ impl Workload {
     /// All records so far.
     pub fn history(&self) -> &[Record] {
         &self.history
+    }
+
+    /// Fails if an unknown write has run after a read at its node had missed it.
+    pub fn check_unknown_writes(&self) -> Result<(), String> {
+        settled::check(&self.history, &self.claims)
     }
 
     /// Writes the history as JSON lines, with simulated times.
@@ -360,7 +372,7 @@ impl Workload {
         command: Command,
         patience: Duration,
     ) -> Option<usize> {
-        let ops = command.encode(key);
+        let (ops, mut names_key) = (command.encode(key), false);
         let token = match command {
             Command::GetRelaxed { max_age_ms } => {
                 let level = max_age_ms.map_or(ReadLevel::Local, |ms| ReadLevel::Bounded(Duration::from_millis(ms)));
@@ -372,6 +384,7 @@ impl Workload {
             _ => {
                 let is_script = self.active && self.rng.permille(self.scripts);
                 let script = is_script.then(|| scripts::as_script(&command, key)).flatten();
+                names_key = script.is_none();
                 let (write, ops) = script.map_or((command.is_write(), ops), |script| (true, script));
                 // Nothing here keeps cross-shard requests in order with others.
                 let is_cross_shard = self.active
@@ -394,6 +407,12 @@ impl Workload {
         }
         let call = self.tick();
         let place = self.history.len();
+        // Earlier cluster versions make no such promise.
+        if world.host(gateway).is_some_and(|host| host.view().cluster_version >= FENCE_VERSION) {
+            let places =
+                if command.is_write() { Some(&mut self.gateways) } else { names_key.then_some(&mut self.claims.reads) };
+            places.into_iter().for_each(|places| _ = places.insert(place, (gateway, world.process(gateway))));
+        }
         let (key, call_ns) = (key.to_owned(), world.now());
         let record = Record { key, conn: conn.0, command, call, ret: 0, call_ns, ret_ns: 0, ended: None };
         self.history.push(record);
@@ -440,6 +459,8 @@ impl Workload {
                     self.held.insert(record.key.clone(), held);
                 }
             }
+            let gateway = self.gateways.remove(&place).filter(|_| result == ClientResult::Unknown);
+            self.claims.unknown.extend(gateway.map(|gateway| (place, gateway)));
             record.ret = ret;
             record.ret_ns = world.now();
             record.ended = Some(match result {

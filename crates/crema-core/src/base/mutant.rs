@@ -316,11 +316,21 @@ pub enum Mutant {
     FullFollowerGetsEntries,
     /// WAIT counts each running replica, also one that lacks the entry.
     WaitCountsReplicas,
+    /// A gateway forgets a write that it has reported as unknown.
+    ReadBeforeUnknownWrite,
+    /// A node reads under its lease, although one of its unknown writes can still run.
+    LeaseBeforeUnknownWrite,
+    /// A coordinator runs a write that one of its locked shards has fenced.
+    FenceIgnored,
+    /// The child of a split has no fences.
+    ChildForgetsFences,
+    /// The deadline of a request runs while it waits for its turn.
+    QueueUsesDeadline,
 }
 
 impl Mutant {
     /// All faults.
-    pub const ALL: [Mutant; 155] = [
+    pub const ALL: [Mutant; 160] = [
         Mutant::AckBeforeApply,
         Mutant::ReusedReadContext,
         Mutant::PersistAfterSend,
@@ -476,6 +486,11 @@ impl Mutant {
         Mutant::RefusalSkipsLog,
         Mutant::FullFollowerGetsEntries,
         Mutant::WaitCountsReplicas,
+        Mutant::ReadBeforeUnknownWrite,
+        Mutant::LeaseBeforeUnknownWrite,
+        Mutant::FenceIgnored,
+        Mutant::ChildForgetsFences,
+        Mutant::QueueUsesDeadline,
     ];
 }
 

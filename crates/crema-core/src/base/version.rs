@@ -163,6 +163,10 @@ pub const TABLE_FORK_VERSION: u32 = 17;
 pub const LOAD_DETAIL_VERSION: u32 = 18;
 /// The first version in which a cluster no longer counts as merged after a cancelled merge.
 pub const CANCEL_SPREADS_VERSION: u32 = 18;
+/// Leaders tell gateways that their queue moves, and how long a request has worked.
+pub const PROGRESS_VERSION: u32 = 18;
+/// Shards keep [fences](crate::extras::fences) against unknown writes.
+pub const FENCE_VERSION: u32 = 18;
 
 /// For the tables of operations and commands, which do not compile with another number.
 pub(crate) const fn known(version: u32) -> u32 {

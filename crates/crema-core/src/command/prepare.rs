@@ -164,6 +164,15 @@ fn unknown_sub(row: &Row, sub: &[u8]) -> Vec<u8> {
     text
 }
 
+/// For operators: the source of EVAL, the SHA-1 of EVALSHA or the name of a function, and the first declared key.
+pub fn name_and_key_of_script(command: List<'_>) -> Option<[&[u8]; 2]> {
+    let mut words = command.iter();
+    let row = super::table::command(words.next()?)?;
+    let name =
+        words.next().filter(|_| matches!(row.cmd, Cmd::Scripts(Script::Eval | Script::Evalsha | Script::Fcall)))?;
+    Some([name, words.next().filter(|count| *count != b"0").and(words.next()).unwrap_or_default()])
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -5,6 +5,7 @@
 pub mod author;
 pub mod changes;
 pub mod commits;
+pub mod fences;
 pub mod in_doubt;
 pub(crate) mod last_message;
 pub(crate) mod notices;
@@ -177,4 +178,5 @@ extras! {
     offers: offers::Offers,
     last_message: last_message::LastMessage,
     in_doubt: in_doubt::InDoubt,
+    fences: fences::Fences,
 }

@@ -36,6 +36,9 @@ pub trait Shards {
     /// A script that has got [`super::Stop::AfterScript`] still works through data. Must be cheap.
     fn report_progress(&self) {}
 
+    /// The job begins to execute this request, or with `None` has ended it. Must be cheap.
+    fn set_request(&self, _tag: Option<crate::SessionTag>) {}
+
     /// A script begins or ends a command, which may take long. Must be cheap.
     fn set_in_command(&self, _is_in: bool) {}
 

@@ -10,7 +10,7 @@ use super::shard_write_set::{Base, ShardWriteSet};
 use super::speculation::Speculation;
 use super::write_set::{Reach, WriteSet};
 use super::{Engine, JobRequest, JobResult, Reserve, Stop, StopSignal, Unfinished};
-use crate::command::{Caller, Cmd, Script, prepare};
+use crate::command::{Caller, name_and_key_of_script, prepare};
 use crate::error::{OpError, Unavailable};
 use crate::extras::author::Author;
 use crate::extras::offers::ValueOffer;
@@ -83,10 +83,13 @@ impl JobRequest {
     }
 
     /// Shows the slots that a cross-shard request names. Returns whether it has scripts, which can use others.
-    pub fn declared_slots(ops: &[u8], mut show: impl FnMut(SlotRange)) -> bool {
-        let Some(Ok(ops)) = CrossShard::of_request(ops).map(|cross_shard| OpsRef::trusted(cross_shard.ops)) else {
-            return false;
-        };
+    pub fn declared_slots(ops: &[u8], show: impl FnMut(SlotRange)) -> bool {
+        CrossShard::of_request(ops).is_some_and(|cross_shard| JobRequest::named_slots(cross_shard.ops, show))
+    }
+
+    /// The same for the operations of any request, without a [`CrossShard`] around them.
+    pub fn named_slots(ops: &[u8], mut show: impl FnMut(SlotRange)) -> bool {
+        let Ok(ops) = OpsRef::trusted(ops) else { return false };
         if let Some(Op::Run(run)) = ops.iter().next() {
             // Each of its commands has one shard.
             Effects(run.ops).iter().filter_map(|op| op.slot()).map(SlotRange::only).for_each(show);
@@ -198,7 +201,7 @@ fn attempt(start: TxnStart, requests: &[JobRequest], mut runner: Runner<'_>, fir
         let result = match Run::within(&request.ops) {
             Some(run) => runner.run_commands(request, run, &mut has_dropped),
             None if is_refused => Ok((Reply::Error(OpError::AfterFailure), true)),
-            None => runner.run(request).map(|reply| (reply, true)),
+            None => write_set.timed(request.tag, || runner.run(request)).map(|reply| (reply, true)),
         };
         let (reply, is_exact) = match result {
             Ok(done) => done,
@@ -478,13 +481,7 @@ impl<'j> Runner<'j> {
         if members.touched.len() < 2 {
             return;
         }
-        let mut words = script.command.iter();
-        let is_call = |name| {
-            let row = crate::command::table::command(name);
-            row.is_some_and(|row| matches!(row.cmd, Cmd::Scripts(Script::Eval | Script::Evalsha | Script::Fcall)))
-        };
-        let Some(name) = words.next().filter(|name| is_call(name)).and(words.next()) else { return };
-        let key = words.next().filter(|count| *count != b"0").and(words.next()).unwrap_or_default();
+        let Some([name, key]) = name_and_key_of_script(script.command) else { return };
         let [name, key] = [name, key].map(|text| &text[..text.len().min(SHOWN_BYTES)]);
         match self.result.scripts.iter_mut().find(|known| known.name == name) {
             Some(known) => known.calls += 1,

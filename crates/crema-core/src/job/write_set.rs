@@ -424,6 +424,14 @@ impl WriteSet {
         self.refuse(Reply::Error(error))
     }
 
+    /// Lets the host measure the time of a request.
+    pub(super) fn timed<T>(&self, tag: crate::SessionTag, execute: impl FnOnce() -> T) -> T {
+        self.shards.set_request(Some(tag));
+        let result = execute();
+        self.shards.set_request(None);
+        result
+    }
+
     /// Puts the script's reply into `reply`. Fails with the reply of the whole request.
     pub(super) fn run_script(
         self: &Rc<Self>,

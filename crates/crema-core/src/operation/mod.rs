@@ -22,6 +22,7 @@ pub mod dump;
 mod effects;
 pub mod expiry;
 pub(crate) mod failure;
+pub mod fences;
 pub mod hyperloglog;
 pub mod inspect;
 pub mod key_locks;

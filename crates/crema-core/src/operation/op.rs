@@ -101,6 +101,7 @@ operations! {
     85 since 17 list KeyLocks(key_locks::KeyLocks<'a>) on slot, checks content, returns no_value;
     86 since 17 list AskIndex(search_index::AskIndex<'a>) on scope, checks content, returns value;
     87 since 17 write PinIndex(search_index::PinIndex<'a>) on scope, checks content, returns no_value;
+    88 since 18 write SetFences(fences::SetFences<'a>) on slot, checks content, returns no_value;
 }
 
 /// Wire codes from the list above.
@@ -248,7 +249,7 @@ impl<'a> Op<'a> {
     /// Whether a write set gives the same result as `apply`. A write set lacks waiters, trackers and recorded changes.
     pub(crate) fn runs_on_write_sets(&self) -> bool {
         use Op::*;
-        let needs_shard = matches!(self, Block(_) | ChangeWaiter(_) | Track(_) | Watch(_) | Version(_));
+        let needs_shard = matches!(self, Block(_) | ChangeWaiter(_) | Track(_) | Watch(_) | Version(_) | SetFences(_));
         let is_for_apply = matches!(
             self,
             CrossShard(_) | ScriptEffects(_) | Refuse(_) | UploadChunk(_) | Uploaded(_) | Long(_) | Run(_)

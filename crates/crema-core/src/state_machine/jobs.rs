@@ -69,9 +69,10 @@ impl StateMachine {
         Base { table, extras, time, indexers: self.indexes.indexers(), limits: self.limits, position: self.position() }
     }
 
-    /// The time of its last script that has asked for one.
-    pub fn script_clock(&self) -> ScriptClock {
-        self.extras.script_clock
+    /// What the transactions of a coordinator must respect here: the time of the last script that has asked for one, and
+    /// the fences.
+    pub fn terms_for(&self, coordinator: crate::ShardId) -> (ScriptClock, Vec<crate::extras::fences::Fence>) {
+        (self.extras.script_clock, self.extras.fences.against(coordinator).collect())
     }
 
     /// The last applied entry.

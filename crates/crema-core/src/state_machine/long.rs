@@ -70,10 +70,26 @@ impl Current {
     }
 }
 
+/// An entry that waits for a worker.
 #[derive(Debug)]
-pub(super) struct Unfinished {
+pub struct Unfinished {
     current: Current,
     wait: Wait,
+}
+
+impl Unfinished {
+    /// The write for which it waits, if that belongs to a session.
+    #[inline]
+    pub fn write(&self) -> Option<SessionTag> {
+        match self.wait {
+            Wait::Running(tag, _) | Wait::Merging(tag, ..) => tag,
+            Wait::Joining(_) | Wait::Shifting(..) => None,
+        }
+    }
+
+    pub(super) fn is_merging(&self) -> bool {
+        matches!(self.wait, Wait::Merging(..))
+    }
 }
 
 /// What an entry waits for. A write set without a tag has the effects of a cross-shard transaction, or serves waiters.
@@ -124,16 +140,18 @@ impl StateMachine {
         self.unfinished.is_some()
     }
 
+    /// That entry.
+    #[inline]
+    pub fn unfinished(&self) -> Option<&Unfinished> {
+        self.unfinished.as_deref()
+    }
+
     /// Whether reads must wait for the end of that entry. Otherwise they see the state before its long request.
     #[inline]
     pub fn hides_keys(&self) -> bool {
         // Watchers, caches and subscribers learn of the entry's earlier changes and messages only at its end.
         let has_news = || self.extras.changes.unchanged_since() > self.applied || !self.extras.messages.is_empty();
-        self.is_merging() && !planted(Mutant::ReadWhileMerging) || self.is_applying() && has_news()
-    }
-
-    pub(super) fn is_merging(&self) -> bool {
-        self.unfinished.as_ref().is_some_and(|entry| matches!(entry.wait, Wait::Merging(..)))
+        self.unfinished().is_some_and(|entry| entry.is_merging() && !planted(Mutant::ReadWhileMerging) || has_news())
     }
 
     /// Continues the entry. If its runner has not run, this thread does the work.

@@ -163,6 +163,7 @@ impl StateMachine {
         own.commits.inherited.retain(|(participant, _)| *participant != shard);
         own.splits.inherited_until = Some(LogTime(self.log_time.0 + SESSION_REPLY_MS));
         own.trackers.unite(trackers);
+        own.fences.unite(right.extras.fences);
 
         own.waiters.unite(waiters, position);
         own.changes.absorb(changes, (Slot(right.range.start), end), self.log_time);

@@ -57,6 +57,9 @@ impl StateMachine {
         let Extras { version, last_token, paused_until, headroom, script_clock, .. } = self.extras;
         let mut extras = Extras { version, last_token, paused_until, headroom, script_clock, ..Extras::default() };
         extras.catalog = self.extras.catalog.clone();
+        if !planted(Mutant::ChildForgetsFences) {
+            extras.fences = self.extras.fences.clone();
+        }
         extras.watches = self.extras.watches.split_off(at);
         extras.changes = self.extras.changes.continued();
         extras.waiters = self.extras.waiters.split_off(|waiter| Side::of(waiter, whole, at));

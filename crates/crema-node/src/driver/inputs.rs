@@ -48,6 +48,7 @@ pub enum Input {
     JobDone(JobId, Option<JobResult>),
     JobAsks(JobId, Question),
     JobWorks(JobId),
+    JobHasWorked(JobId, crema_core::SessionTag, Duration),
     /// See [`crema_shard::Input::TaskDone`].
     TaskDone(TaskId),
     /// See [`crema_shard::Input::NodeReport`].

@@ -3,7 +3,7 @@
 //!
 //! ```text
 //!   clients, peers, gossip, admin --Input--> bounded channel
-//!                                                 |  one round: up to 1,024 inputs or 1 ms
+//!                                                 |  one round: 1 ms for clients, and 1 ms for all others
 //!                                                 v
 //!      Host::handle each -> Tick if due -> poll <-> Persisted, until there are no more effects
 //!                                                 |
@@ -46,6 +46,7 @@ use tokio::time::{Instant, Sleep};
 
 mod apply_threads;
 pub(crate) mod client;
+mod client_backlog;
 pub mod core_thread;
 pub mod data_on_disk;
 mod garbage;
@@ -283,6 +284,7 @@ struct Loop<E> {
     conns: IdMap<ConnId, Conn>,
     /// Ended connections, possibly not yet in `conns`.
     closed: Arc<ClosedConns>,
+    backlog: client_backlog::ClientBacklog,
     /// Connections with results of this round.
     touched: Vec<ConnId>,
     /// Connections with messages of this round.
@@ -334,6 +336,7 @@ impl<E: HostInterface> Loop<E> {
             led: Arc::default(),
             conns: IdMap::default(),
             closed: Arc::default(),
+            backlog: Default::default(),
             touched: Vec::new(),
             with_messages: Vec::new(),
             has_too_many_messages: false,
@@ -390,7 +393,7 @@ impl<E: HostInterface> Loop<E> {
 
     #[inline]
     fn has_input(&self) -> bool {
-        !self.inputs.is_empty() || self.loans.are_readable()
+        !self.inputs.is_empty() || !self.backlog.is_empty() || self.loans.are_readable()
     }
 
     /// Waits for an input or the next tick.
@@ -417,26 +420,57 @@ impl<E: HostInterface> Loop<E> {
 
     /// Returns their number.
     fn take_inputs(&mut self, began: MonoTime) -> usize {
-        let mut taken = 0;
-        loop {
+        let mut taken = if self.backlog.is_empty() { 0 } else { self.take_backlog() };
+        let mut has_time_for_clients = self.backlog.len() == 0;
+        let mut since = if taken > 0 { clock::mono() } else { began };
+        // The senders wait while the backlog is full.
+        while !self.stopping && !self.backlog.is_full() {
             let input = match self.inputs.try_recv() {
                 Ok(input) => input,
-                Err(TryRecvError::Empty) => break,
-                Err(TryRecvError::Disconnected) => {
-                    self.stopping = true;
+                Err(error) => {
+                    self.stopping = error == TryRecvError::Disconnected;
                     break;
                 }
             };
-            taken += 1;
             // Never before taking the input: see the module documentation.
             let now = clock::now();
-            self.input(now, input);
-            if self.stopping || taken >= ROUND_INPUTS || now.mono.since(began) >= ROUND_TIME {
-                break;
+            match input {
+                Input::Client(input) if !has_time_for_clients => self.backlog.push(input, now.mono),
+                input => {
+                    taken += 1;
+                    self.input(now, input);
+                }
+            }
+            if taken >= ROUND_INPUTS || now.mono.since(since) >= ROUND_TIME {
+                if !std::mem::take(&mut has_time_for_clients) {
+                    break;
+                }
+                since = now.mono;
             }
         }
         add(&self.stats.inputs, taken);
-        self.stats.queued_inputs.store(self.inputs.len() as u64, Ordering::Relaxed);
+        self.stats.queued_inputs.store((self.inputs.len() + self.backlog.len()) as u64, Ordering::Relaxed);
+        taken
+    }
+
+    /// Returns the number of inputs. Closed connections come first, but cannot keep the others waiting.
+    #[cold]
+    fn take_backlog(&mut self) -> usize {
+        self.report_closed();
+        let (began, mut taken) = (clock::mono(), 0);
+        while let Some(input) = self.backlog.pop(clock::mono()) {
+            if let ClientInput::Requests(requests) = &input
+                && let Some((open, last)) = requests.last().and_then(|last| Some((self.conns.get(&last.conn)?, last)))
+            {
+                open.outbox.postpone(last.deadline);
+            }
+            let now = clock::now();
+            self.input(now, Input::Client(input));
+            taken += 1;
+            if taken >= ROUND_INPUTS / 2 || now.mono.since(began) >= ROUND_TIME {
+                break;
+            }
+        }
         taken
     }
 
@@ -508,6 +542,7 @@ impl<E: HostInterface> Loop<E> {
             }
             Input::JobAsks(id, question) => self.host.handle(now, HostInput::JobAsks(id, question)),
             Input::JobWorks(id) => self.host.handle(now, HostInput::JobWorks(id)),
+            Input::JobHasWorked(id, tag, time) => self.host.handle(now, HostInput::JobHasWorked(id, tag, time)),
             Input::JobDone(id, result) => self.host.handle(now, HostInput::JobDone(id, result)),
             Input::TaskDone(id) => self.host.handle(now, HostInput::TaskDone(id)),
             Input::NodeReport(report) => self.host.handle(now, HostInput::NodeReport(report)),
@@ -554,10 +589,25 @@ impl<E: HostInterface> Loop<E> {
         for (conn, token, signal) in self.closed.take_signals() {
             self.host.handle(clock::now(), HostInput::Wait(conn, token, signal));
         }
-        for conn in closed {
-            if self.conns.remove(&conn).is_some() {
-                self.stats.connections.store(self.conns.len() as u64, Ordering::Relaxed);
-                self.host.handle(clock::now(), HostInput::ConnectionClosed(conn));
+        if closed.is_empty() {
+            return;
+        }
+        let was_current = self.backlog.closed.is_empty();
+        self.backlog.closed.extend(closed.into_iter().filter(|conn| self.conns.remove(conn).is_some()));
+        self.stats.connections.store(self.conns.len() as u64, Ordering::Relaxed);
+        if was_current {
+            self.report_closed();
+        }
+    }
+
+    /// As many as the round has time for.
+    fn report_closed(&mut self) {
+        let began = clock::mono();
+        while let Some(conn) = self.backlog.closed.pop_front() {
+            let now = clock::now();
+            self.host.handle(now, HostInput::ConnectionClosed(conn));
+            if now.mono.since(began) >= ROUND_TIME {
+                break;
             }
         }
     }
@@ -679,6 +729,9 @@ impl<E: HostInterface> Loop<E> {
         }
         for (conn, deadline) in effects.postponed.drain(..) {
             self.conns.get(&conn).inspect(|open| open.outbox.postpone(deadline));
+        }
+        for (conn, work) in effects.worked.drain(..) {
+            self.conns.get(&conn).into_iter().for_each(|open| open.outbox.report_work(work.clone()));
         }
         for completion in effects.completions.drain(..) {
             self.complete(completion);

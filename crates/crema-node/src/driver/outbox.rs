@@ -1,6 +1,7 @@
 //! What the driver has for one connection.
 
 use crema_core::MonoTime;
+use crema_shard::effect::Work;
 use crema_shard::{Account, ClientResult, Delivery, Reservation, Token, Unread};
 use futures_util::task::AtomicWaker;
 use std::collections::VecDeque;
@@ -22,6 +23,7 @@ pub struct Outbox {
     slow: AtomicBool,
     /// See [`Outbox::postpone`].
     postponed: AtomicU64,
+    has_work_reports: AtomicBool,
 }
 
 #[derive(Debug, Default)]
@@ -32,15 +34,17 @@ struct Done {
     messages: VecDeque<(Delivery, Unread)>,
     /// The last request that has begun to wait for a key.
     blocked: Option<Token>,
+    worked: Vec<Work>,
 }
 
 const KEPT_MESSAGES: usize = 64;
+const MAX_WORK_REPORTS: usize = 256;
 
 impl Outbox {
     /// `account` counts the connection's memory.
     pub fn new(account: Arc<Account>) -> Outbox {
-        let (done, is_woken, waker, gets_messages, closed, slow, postponed) = Default::default();
-        Outbox { done, is_woken, waker, gets_messages, account, closed, slow, postponed }
+        let (done, is_woken, waker, gets_messages, closed, slow, postponed, has_work_reports) = Default::default();
+        Outbox { done, is_woken, waker, gets_messages, account, closed, slow, postponed, has_work_reports }
     }
 
     pub(super) fn wake(&self) {
@@ -48,7 +52,7 @@ impl Outbox {
         self.waker.wake();
     }
 
-    /// Its requests wait for long work, and now have deadlines up to this time.
+    /// Its requests wait for others, and now have deadlines up to this time.
     pub fn postpone(&self, deadline: MonoTime) {
         self.postponed.fetch_max(deadline.0, Ordering::Relaxed);
     }
@@ -84,6 +88,26 @@ impl Outbox {
         into.append(&mut done.results);
         reservations.append(&mut done.reservations);
         !into.is_empty()
+    }
+    /// A command is slow itself. Only a script that stops writes wakes the connection.
+    pub(super) fn report_work(&self, work: Work) {
+        let is_urgent = work.has_stopped.is_some();
+        let worked = &mut self.done.lock().expect("no panic while held").worked;
+        // The callers of the Rust API take none.
+        worked.truncate(MAX_WORK_REPORTS - 1);
+        worked.push(work);
+        self.has_work_reports.store(true, Ordering::Release);
+        if is_urgent {
+            self.wake();
+        }
+    }
+    /// Call this after [`Outbox::take`]. Then it has the reports for those results.
+    #[inline]
+    pub(crate) fn take_work(&self) -> Vec<Work> {
+        match self.has_work_reports.load(Ordering::Relaxed) && self.has_work_reports.swap(false, Ordering::Acquire) {
+            true => std::mem::take(&mut self.done.lock().expect("no panic while held").worked),
+            false => Vec::new(),
+        }
     }
     /// Reports that the request waits for a key, and wakes the connection.
     pub fn report_blocked(&self, token: Token) {

@@ -96,7 +96,7 @@ impl HostInterface for Fake {
             }
             HostInput::NodeGone(node) => self.call("gone", node.to_string()),
             HostInput::JobAsks(..) => self.call("asks", String::new()),
-            HostInput::JobWorks(_) => self.call("works", String::new()),
+            HostInput::JobWorks(_) | HostInput::JobHasWorked(..) => self.call("works", String::new()),
             HostInput::ClientLeft => self.call("left", String::new()),
             HostInput::DiskSpace(_) | HostInput::CheckpointDropped { .. } => self.call("disk", String::new()),
             HostInput::MemoryShare(share) => self.call("share", share.to_string()),

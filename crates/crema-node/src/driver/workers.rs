@@ -8,9 +8,10 @@ use crate::clock;
 use crate::driver::{Input, Inputs};
 use crate::memory::worker;
 use crate::net::log_limit::LogLimit;
-use crema_core::MonoTime;
 use crema_core::job::{Answer, Engine, Job, Question, Shards, Stop, StopSignal};
+use crema_core::{MonoTime, SessionTag};
 use crema_shard::JobId;
+use crema_shard::limits::LEAST_REPORTED_WORK;
 use crema_shard::memory::{Cost, Ledger, WORKER_PATIENCE, Waiter};
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -70,10 +71,24 @@ struct State {
 
 struct Running {
     id: JobId,
-    /// Grows at the beginning and the end of each command of a script, and is odd in between.
-    step: Arc<AtomicU64>,
-    /// At the last look.
+    activity: Arc<Activity>,
+    /// Its step at the last look.
     seen: u64,
+}
+
+/// What a thread is doing.
+#[derive(Default)]
+struct Activity {
+    /// Grows at the beginning and the end of each command of a script, and is odd in between.
+    step: AtomicU64,
+    /// Its request, and since when that works.
+    request: Mutex<Option<(SessionTag, MonoTime)>>,
+}
+
+impl Activity {
+    fn request(&self) -> MutexGuard<'_, Option<(SessionTag, MonoTime)>> {
+        self.request.lock().expect("no panic while held")
+    }
 }
 
 impl Workers {
@@ -109,7 +124,7 @@ impl Workers {
         self.has_waiting
     }
 
-    /// A script cannot report its progress while one long command runs.
+    /// A script cannot report its progress while one long command runs, and its time only at its end.
     pub(super) fn report_long_commands(&mut self, now: MonoTime) {
         if now.since(self.looked) < PROGRESS_PERIOD {
             return;
@@ -117,7 +132,11 @@ impl Workers {
         self.looked = now;
         let State { running, asking, .. } = &mut *self.shared.lock();
         for job in running.iter_mut().filter(|job| asking.iter().all(|(id, _)| *id != job.id)) {
-            let step = job.step.load(Relaxed);
+            if let Some((tag, since)) = job.activity.request().filter(|(_, since)| now.since(*since) >= PROGRESS_PERIOD)
+            {
+                let _ = self.shared.results.try_send(Input::JobHasWorked(job.id, tag, now.since(since)));
+            }
+            let step = job.activity.step.load(Relaxed);
             if std::mem::replace(&mut job.seen, step) == step && step % 2 == 1 {
                 // If the queue is full, the next look reports it.
                 let _ = self.shared.results.try_send(Input::JobWorks(job.id));
@@ -174,8 +193,8 @@ impl Shared {
     fn work(self: Arc<Self>) {
         worker::begin(&self.ledger, false);
         let mut engine = (self.new_engine)();
-        let step = Arc::new(AtomicU64::new(0));
-        while let Some((id, job)) = self.next_job(&step) {
+        let activity = Arc::<Activity>::default();
+        while let Some((id, job)) = self.next_job(&activity) {
             let host = Rc::new(HostOfJob {
                 shared: self.clone(),
                 id,
@@ -183,7 +202,7 @@ impl Shared {
                 began: clock::mono(),
                 reported: Cell::default(),
                 has_lacked_memory: Cell::default(),
-                step: step.clone(),
+                activity: activity.clone(),
             });
             // Only the node of its client has reserved memory for it so far.
             let is_large = job.uploaded_bytes() > 0 && job.runs_scripts();
@@ -203,17 +222,18 @@ impl Shared {
     }
 
     /// `None` if the thread should end.
-    fn next_job(&self, step: &Arc<AtomicU64>) -> Option<(JobId, Job)> {
-        step.store(0, Relaxed);
+    fn next_job(&self, activity: &Arc<Activity>) -> Option<(JobId, Job)> {
+        activity.step.store(0, Relaxed);
+        *activity.request() = None;
         let mut state = self.lock();
-        state.running.retain(|job| !Arc::ptr_eq(&job.step, step));
+        state.running.retain(|job| !Arc::ptr_eq(&job.activity, activity));
         state.idle += 1;
         let waited = self.wake.wait_timeout_while(state, IDLE, |state| state.jobs.is_empty() && !state.stopping);
         let (mut state, _) = waited.expect("no panic while held");
         state.idle -= 1;
         let job = state.jobs.pop_front().filter(|_| !state.stopping);
         state.threads -= usize::from(job.is_none());
-        state.running.extend(job.iter().map(|(id, ..)| Running { id: *id, step: step.clone(), seen: 0 }));
+        state.running.extend(job.iter().map(|(id, ..)| Running { id: *id, activity: activity.clone(), seen: 0 }));
         job.map(|(id, job, _)| (id, job))
     }
 }
@@ -226,8 +246,7 @@ struct HostOfJob {
     reported: Cell<MonoTime>,
     /// `None` for a job with little scratch memory.
     has_lacked_memory: Cell<Option<bool>>,
-    /// See [`Running::step`].
-    step: Arc<AtomicU64>,
+    activity: Arc<Activity>,
 }
 
 impl Shards for HostOfJob {
@@ -240,8 +259,18 @@ impl Shards for HostOfJob {
         }
     }
 
+    fn set_request(&self, tag: Option<SessionTag>) {
+        let now = clock::mono();
+        let ended = std::mem::replace(&mut *self.activity.request(), tag.map(|tag| (tag, now)));
+        if let Some((tag, since)) = ended.filter(|(_, since)| now.since(*since) >= LEAST_REPORTED_WORK) {
+            // If the queue is full, the slow log counts the time as a wait.
+            let _ = self.shared.results.try_send(Input::JobHasWorked(self.id, tag, now.since(since)));
+        }
+    }
+
     fn set_in_command(&self, is_in: bool) {
-        self.step.store((self.step.load(Relaxed) | 1) + 1 + u64::from(is_in), Relaxed);
+        let step = &self.activity.step;
+        step.store((step.load(Relaxed) | 1) + 1 + u64::from(is_in), Relaxed);
     }
 
     fn lacks_memory(&self, scratch_bytes: u64) -> bool {
@@ -254,6 +283,18 @@ impl Shards for HostOfJob {
     }
 
     fn ask(&self, question: Question) -> Option<Answer> {
+        let (is_for_lock, began) = (matches!(question, Question::Open(_)), clock::mono());
+        let answer = self.wait_for(question);
+        // Others have the lock meanwhile, so that time is no work.
+        if let Some((_, since)) = self.activity.request().as_mut().filter(|_| is_for_lock) {
+            *since = since.after(clock::mono().since(began));
+        }
+        answer
+    }
+}
+
+impl HostOfJob {
+    fn wait_for(&self, question: Question) -> Option<Answer> {
         self.shared.lock().asking.push((self.id, None));
         let is_sent = self.shared.results.send(Input::JobAsks(self.id, question)).is_ok();
         let mut state = self.shared.lock();

@@ -65,7 +65,9 @@ impl Expiry {
 /// - If a node dies, operations on other nodes wait until its shards have new leaders, which takes less than a second.
 /// - In a partition, nodes on the side without a majority return [`CacheError::NotApplied`] at once.
 ///   [`DistributedCache::get_with`] can still read old values there.
-/// - After [`CacheError::OutcomeUnknown`], a write was executed, or will be, or will not. Read before you repeat it.
+/// - After [`CacheError::OutcomeUnknown`], a write was executed, or will be, or will not. Read before you repeat it: an
+///   embedded node answers that read only when the outcome is certain. A connected handle may read at another node, so
+///   it needs the recipe in `docs/guarantees.md`.
 /// - If you drop the future of a write, the write may still be executed.
 /// - Clocks of the nodes may show different times. They must not differ in speed by more than 15 %, see
 ///   [`CacheConfig::with_reads`].

@@ -420,6 +420,11 @@ fn host_samples(status: &HostStatus, into: &mut Vec<Sample>) {
             "Requests of this node's clients that wait for a leader's answer",
             status.in_flight as f64,
         ),
+        gauge(
+            "queue_delay_seconds",
+            "Longest time in the last second for which a request has waited for its turn, because others were before it",
+            status.queue_delay.as_secs_f64(),
+        ),
         histogram(
             "commit_duration_seconds",
             "Time from the proposal of a log entry until a majority has it and the leader has applied it",

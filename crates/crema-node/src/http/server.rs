@@ -269,6 +269,7 @@ pub(crate) mod tests {
             range: SlotRange { start, end },
             leader,
             term: Term(3),
+            has_unknown_write: false,
             own_term: Term(3),
             replicas: vec![replica(1, Standing::Voter), replica(2, two), replica(3, three)],
             ..ShardRoute::default()

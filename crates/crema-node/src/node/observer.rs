@@ -36,6 +36,8 @@ const MAX_REPORT_AGE: Duration = Duration::from_millis(2500);
 const REPEATED_EVENTS: usize = 20;
 /// A pause of the node, or a sync of its disk, is a problem from this length on.
 const LONG_DELAY: Duration = Duration::from_secs(1);
+/// A node is overloaded while requests wait so long for their turns.
+const LONG_QUEUE_DELAY: Duration = Duration::from_millis(250);
 /// A replica lags if it lacks an entry that was committed so long ago.
 const LONG_LAG: Duration = Duration::from_secs(5);
 /// A move, split or merge is a problem after this time.
@@ -110,6 +112,12 @@ fn of_abandoned_import(status: &HostStatus, node: NodeId, now: Now) -> Option<Fi
     let left = Duration::from_millis(end.0.checked_sub(now.wall.0)?);
     let what = format!("An import has stopped before its end. No key expires for another {} s.", left.as_secs());
     (left < PAUSE_LEASE - 3 * PAUSE_RENEWAL).then(|| problems::EXPIRY_PAUSED.found(node, what))
+}
+
+fn of_overload(status: &HostStatus, node: NodeId) -> Option<Finding> {
+    let seconds = status.queue_delay.as_secs_f64();
+    let what = format!("Node {node} gets more commands than the shards can serve. They wait for up to {seconds:.1} s.");
+    (status.queue_delay >= LONG_QUEUE_DELAY).then(|| problems::OVERLOAD.found(node, what))
 }
 
 struct Observer {
@@ -237,6 +245,9 @@ impl Observer {
         let mut findings = self.delays(is_disk_full, now.mono);
         findings.extend(status.disk.and_then(|disk| problems::of_disk(view, disk)));
         findings.extend(self.of_clients(&before));
+        findings.extend(of_overload(status, view.this));
+        findings
+            .extend(self.front.diagnostics.long_script.take().map(|what| problems::LONG_SCRIPT.found(view.this, what)));
         findings.extend(self.of_peers(&before, view));
         findings.extend(self.expiry.findings(view.this, now.wall));
         findings.extend(self.of_backups(now));
@@ -437,7 +448,8 @@ impl Observer {
             own.lag = own.lag.filter(|(behind, _)| *behind != node && is_live(view, *behind));
             worst_lag = worst_lag.max(self.state.shards.entry(shard).or_default().lag(&own, now));
             full += usize::from(own.leads && own.is_full);
-            if own.is_busy_with_script {
+            // Later, the node of its client reports it.
+            if own.is_busy_with_script && view.cluster_version < crema_core::version::PROGRESS_VERSION {
                 let what = format!("A script stopped the writes of shard {shard} for more than a second.");
                 findings.push(problems::LONG_SCRIPT.found(node, what));
             }

@@ -78,6 +78,7 @@ pub(super) fn front_config(config: &NodeConfig, tls: ClientTls, clients: Arc<Led
     front.tls = tls;
     front.run_id = hex(&crate::resp::shared::scripts::sha1(&random.to_le_bytes()));
     front.threads = super::threads::count(config.threads, config.container_memory.unwrap_or(config.memory.max_memory));
+    front.heavy_work.add_permits(front.threads);
     front.zone = config.metadata.get("zone").cloned();
     front.mode = config.redis_mode;
     front.sentinel_masters = config.sentinel_masters.clone();

@@ -158,9 +158,8 @@ impl Cluster {
     }
 
     pub(crate) fn overview(&self) -> Overview {
-        let mut slow_commands: Vec<_> = self.reports.values().flat_map(|r| r.slow_commands.clone()).collect();
-        slow_commands.sort_by_key(|command| Reverse(command.at_ms));
-        slow_commands.truncate(MAX_LISTED);
+        let slow_commands = self.reports.values().flat_map(|r| r.slow_commands.clone()).collect();
+        let slow_commands = super::overview::SlowCommand::choose(slow_commands, MAX_LISTED);
         let mut moves = self.moves();
         let shards = self.shards(&moves);
         let moves_open = self.moves_open.max(moves.len() as u64);

@@ -180,11 +180,29 @@ pub(crate) struct Move {
 pub(crate) struct SlowCommand {
     pub at_ms: u64,
     pub node_id: u64,
+    /// Until its reply.
     pub duration_us: u64,
+    /// The part of it in which the command has worked itself. Null from older nodes.
+    #[serde(default)]
+    pub work_us: Option<u64>,
     /// Its name and first key, without values.
     pub command: String,
     /// The address of its client.
     pub client: String,
+}
+
+impl SlowCommand {
+    /// Up to `most` of them, the newest first. Those that have only waited push few others out.
+    pub(crate) fn choose(mut all: Vec<SlowCommand>, most: usize) -> Vec<SlowCommand> {
+        all.sort_by_key(|command| std::cmp::Reverse(command.at_ms));
+        let has_worked =
+            |slow: &SlowCommand| slow.work_us.is_none_or(|work| work >= (slow.duration_us / 2).min(10_000));
+        let (mut slow, waited): (Vec<_>, Vec<_>) = all.into_iter().partition(has_worked);
+        slow.truncate(most - waited.len().min(most / 3));
+        slow.extend(waited.into_iter().take(most - slow.len()));
+        slow.sort_by_key(|command| std::cmp::Reverse(command.at_ms));
+        slow
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -72,7 +72,9 @@ pub(crate) const DISK_FULL: Kind =
     critical(state("disk-full", 0, "Free some space, enlarge the disk, or delete keys. No restart is needed."));
 pub(crate) const DISK_LOW: Kind = state("disk-low", 4900, "Free some space, or enlarge the disk.");
 pub(crate) const LONG_SCRIPT: Kind =
-    incident("long-script", "Find it among the slow commands, and let it do less. `SCRIPT KILL` stops it.");
+    incident("long-script", "Let it do less, or divide its work into several calls. `SCRIPT KILL` stops it.");
+pub(crate) const OVERLOAD: Kind =
+    state("overload", 4900, "Send less, give the nodes more processor time, or add nodes.");
 pub(crate) const NODE_DOWN: Kind =
     state("node-down", 400, "Start it again. If it will not return, replace it with `crema voters`.");
 pub(crate) const BROKEN_LINK: Kind =
@@ -114,7 +116,7 @@ pub(crate) const NO_DISK: Kind = state(
 );
 
 /// The worst first.
-pub(crate) const KINDS: [&Kind; 27] = [
+pub(crate) const KINDS: [&Kind; 28] = [
     &SHARDS_LOST,
     &NO_MAJORITY,
     &LOST_WRITES,
@@ -137,6 +139,7 @@ pub(crate) const KINDS: [&Kind; 27] = [
     &NODE_PAUSED,
     &REPLICA_LAG,
     &LONG_SCRIPT,
+    &OVERLOAD,
     &CLIENTS_REFUSED,
     &FAILED_LOGINS,
     &CERTIFICATE_EXPIRES,

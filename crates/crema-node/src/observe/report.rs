@@ -23,6 +23,8 @@ pub(crate) struct Report {
     pub led: Vec<(u32, ShardLoad)>,
     /// The shards whose data it receives, with the progress in percent.
     pub receiving: Vec<(u32, Option<u8>)>,
+    /// Their times of work follow the further types of the appendix, as a list.
+    #[serde(serialize_with = "write_slow_commands", deserialize_with = "read_slow_commands")]
     pub slow_commands: Vec<SlowCommand>,
     pub hot_keys: Vec<HotKey>,
     /// Its last events. Each report repeats them, because a receiver may miss one.
@@ -70,6 +72,22 @@ fn read_first_types<'de, D: serde::Deserializer<'de>>(from: D) -> Result<TypeTot
     Ok(TypeTotals(std::array::from_fn(|i| first.get(i).copied().unwrap_or_default())))
 }
 
+fn write_slow_commands<S: serde::Serializer>(all: &[SlowCommand], to: S) -> Result<S::Ok, S::Error> {
+    to.collect_seq(all.iter().map(|slow| (slow.at_ms, slow.node_id, slow.duration_us, &slow.command, &slow.client)))
+}
+
+fn read_slow_commands<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Vec<SlowCommand>, D::Error> {
+    let row = |(at_ms, node_id, duration_us, command, client)| SlowCommand {
+        at_ms,
+        node_id,
+        duration_us,
+        work_us: None,
+        command,
+        client,
+    };
+    Ok(Vec::deserialize(from)?.into_iter().map(row).collect())
+}
+
 /// Of the shards that this node leads. So a sum over all nodes counts each key once.
 pub(crate) fn types_led(status: &HostStatus) -> TypeTotals {
     status.shards.iter().filter_map(|shard| shard.own).filter(|own| own.leads).map(|own| own.types).sum()
@@ -90,15 +108,19 @@ impl Report {
                 &(appendix, &self.wide, &self.keys, self.last_backup_ms, &self.commit, &self.threads, self.stop_wish),
             );
             let further = &appendix.types.0[FIRST_TYPES..];
-            if further.iter().any(|(keys, _)| *keys > 0) {
+            let work = Vec::from_iter(self.slow_commands.iter().map_while(|slow| slow.work_us));
+            if further.iter().any(|(keys, _)| *keys > 0) || !work.is_empty() {
                 crema_core::wire::put(&mut out, &further);
+            }
+            if !work.is_empty() {
+                crema_core::wire::put(&mut out, &work);
             }
         });
         out.into()
     }
 
     pub(crate) fn decode(bytes: &[u8]) -> Option<Report> {
-        let (report, rest) = postcard::take_from_bytes(bytes.strip_prefix(&[VERSION])?).ok()?;
+        let (mut report, rest) = postcard::take_from_bytes::<Report>(bytes.strip_prefix(&[VERSION])?).ok()?;
         let (mut appendix, rest) = postcard::take_from_bytes::<Appendix>(rest).ok().unzip();
         let (wide, rest) = rest.and_then(|rest| postcard::take_from_bytes(rest).ok()).unwrap_or_default();
         let (keys, rest) = postcard::take_from_bytes(rest).unwrap_or_default();
@@ -107,7 +129,10 @@ impl Report {
         let (threads, rest) = postcard::take_from_bytes(rest).unwrap_or_default();
         let (stop_wish, rest) = postcard::take_from_bytes(rest).unwrap_or_default();
         let further = appendix.iter_mut().flat_map(|appendix| &mut appendix.types.0[FIRST_TYPES..]);
-        further.zip(postcard::from_bytes::<Vec<_>>(rest).unwrap_or_default()).for_each(|(own, sent)| *own = sent);
+        let (sent, rest) = postcard::take_from_bytes::<Vec<_>>(rest).unwrap_or_default();
+        further.zip(sent).for_each(|(own, sent)| *own = sent);
+        let work = postcard::from_bytes::<Vec<u64>>(rest).unwrap_or_default();
+        report.slow_commands.iter_mut().zip(work).for_each(|(slow, work)| slow.work_us = Some(work));
         Some(Report { appendix, wide, keys, last_backup_ms, commit, threads, stop_wish, ..report })
     }
 }

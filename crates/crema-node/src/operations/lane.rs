@@ -6,7 +6,7 @@
 //!   caller <-- oneshot <-- slab of waiting callers <-- Outbox of the lane <-- driver
 //! ```
 
-use super::window::Permit;
+use super::window::{Permit, Progress};
 use crate::driver::client::{Client, OpenConn, Stopped};
 use crema_core::MonoTime;
 use crema_shard::{ClientRequest, ClientResult, ConnId, Refusal, Token};
@@ -82,11 +82,15 @@ impl Drop for LaneEnd {
 
 impl Lane {
     /// Sets `all_closed` when the lane ends.
-    pub(super) async fn open(client: &Client, all_closed: &Arc<AtomicBool>) -> Result<Arc<Lane>, Stopped> {
+    pub(super) async fn open(
+        client: &Client,
+        all_closed: &Arc<AtomicBool>,
+        progress: Arc<Progress>,
+    ) -> Result<Arc<Lane>, Stopped> {
         let conn = client.open().await?;
         let lane = Arc::new(Lane { conn: conn.id(), state: Mutex::default(), wake: Notify::new() });
         let end = LaneEnd { lane: lane.clone(), all: all_closed.clone() };
-        tokio::spawn(lane.clone().run(client.clone(), conn, end));
+        tokio::spawn(lane.clone().run(client.clone(), conn, progress, end));
         Ok(lane)
     }
 
@@ -139,7 +143,7 @@ impl Lane {
     }
 
     /// Submits queued requests and delivers results, until the lane is closed or the driver has stopped.
-    async fn run(self: Arc<Self>, client: Client, conn: OpenConn, end: LaneEnd) {
+    async fn run(self: Arc<Self>, client: Client, conn: OpenConn, progress: Arc<Progress>, end: LaneEnd) {
         let outbox = conn.outbox();
         let mut sweep = tokio::time::interval(Duration::from_secs(1));
         sweep.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -157,6 +161,9 @@ impl Lane {
                 () = outbox.ready() => {}
             }
             outbox.take(&mut done, &mut reservations);
+            if done.iter().any(|(_, result)| matches!(result, ClientResult::Reply(_))) {
+                progress.note(client.mono());
+            }
             {
                 let mut state = self.lock();
                 let answered =

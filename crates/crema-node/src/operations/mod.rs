@@ -99,11 +99,13 @@ impl CacheClient {
     pub(crate) async fn with_lanes(client: Client, deadline: Duration, count: usize) -> Result<CacheClient> {
         let mut lanes = Vec::with_capacity(count + 1);
         let closed = Arc::new(AtomicBool::new(false));
-        for _ in 0..=count {
-            lanes.push(Lane::open(&client, &closed).await.map_err(|Stopped| CacheError::Stopped)?);
+        let window = Window::new(client.memory().clone());
+        for number in 0..=count {
+            // The replies of the last one only end long polls.
+            let progress = if number < count { window.progress.clone() } else { Arc::default() };
+            lanes.push(Lane::open(&client, &closed, progress).await.map_err(|Stopped| CacheError::Stopped)?);
         }
         let waiting = lanes.pop().ok_or(CacheError::Stopped)?;
-        let window = Window::new(client.memory().clone());
         Ok(CacheClient {
             shared: Arc::new(Shared {
                 client,
@@ -152,9 +154,10 @@ impl CacheClient {
         if op.needs_version() > view.cluster_version.max(1) {
             return None;
         }
-        let published = view.shard(view.shard_of(slot)?)?.published.as_deref()?;
+        let route = view.shard(view.shard_of(slot)?)?;
+        let published = route.published.as_deref()?;
         match level {
-            ReadLevel::Linearizable => published.read(op, || shared.client.mono()),
+            ReadLevel::Linearizable => route.readable()?.read(op, || shared.client.mono()),
             // A leader's replica with a lease is always fresh enough.
             ReadLevel::Bounded(most) => published
                 .read_relaxed(op, Some(most), shared.client.mono())
@@ -250,7 +253,8 @@ impl CacheClient {
         self.wait_for_shards(until).await?;
         check_version(shared.client.view().cluster_version, "this operation", needs_version)
             .map_err(|refused| CacheError::Invalid(refused.to_string()))?;
-        let permit = shared.window.enter(ops.len(), write, until).await?;
+        let (permit, deadline) =
+            shared.window.enter(&shared.client, (ops.len(), write), (deadline, shared.deadline)).await?;
         let lane = &shared.lanes[shared.next.fetch_add(1, Ordering::Relaxed) % shared.lanes.len()];
         let is_blocking = matches!(target, Target::Slot(_)) && Block::of_request(&ops).is_some();
         let (conn, token) = (lane.conn, Token(0));
@@ -291,7 +295,9 @@ impl CacheClient {
                 self.0.close();
             }
         }
-        let Ok(lane) = Lane::open(&self.shared.client, &Arc::default()).await.map(Closing) else {
+        let Ok(lane) =
+            Lane::open(&self.shared.client, &Arc::default(), self.shared.window.progress.clone()).await.map(Closing)
+        else {
             return Some(ClientResult::NotApplied(Refusal::ShuttingDown));
         };
         // The lane would count these bytes only when its task wakes, up to a second later.

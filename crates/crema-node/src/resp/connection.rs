@@ -132,7 +132,10 @@ pub(crate) async fn run(mut transport: Transport, link: Link) {
     let (mut rd, wr) = transport.split();
     let result = loop {
         match connection.serve(&mut rd, &wr).await {
-            Ok(Served::Heavy) => connection = off_the_task(usize::MAX, connection, Connection::do_heavy_work).await,
+            Ok(Served::Heavy) => {
+                let _place = connection.link.front.heavy_work.clone().acquire_owned().await;
+                connection = off_the_task(usize::MAX, connection, Connection::do_heavy_work).await;
+            }
             result => break result,
         }
     };
@@ -300,6 +303,8 @@ impl Connection {
 
     /// Takes the new results, plans what it can, and gives the requests to the driver.
     async fn advance(&mut self) -> Pause {
+        self.take_results();
+        // Only now: the view that came with an unknown outcome forbids some reads.
         let view = self.link.client.view();
         self.follow_users(&view);
         self.collect(&view);

@@ -37,6 +37,7 @@ mod stream;
 pub(crate) mod testing;
 #[cfg(test)]
 mod tests;
+mod thread_share;
 pub mod topology;
 mod transport;
 

@@ -276,7 +276,7 @@ fn read_here(ctx: &Context<'_>, state: &mut ClientState, row: &Row, op: &Op<'_>,
         return None;
     }
     let shard = op.slot().and_then(|slot| ctx.view.shard_of(slot));
-    let published = ctx.view.shard(shard?)?.published.as_deref()?;
+    let published = ctx.view.shard(shard?)?.readable()?;
     // Without a lease, this counts the demand for one.
     let seen = published.begin(op);
     if !published.is_exact_for(op) && row.format != Format::Seconds {
@@ -344,7 +344,7 @@ fn read_together(
     if !(is_next || ops.iter().all(|op| shard_of(op) == shard) && ctx.may_read(shard)) {
         return None;
     }
-    let reads = ops.iter().map(|op| Some((ctx.view.shard(shard_of(op)?)?.published.as_deref()?, op)));
+    let reads = ops.iter().map(|op| Some((&**ctx.view.shard(shard_of(op)?)?.readable()?, op)));
     let replies = together::read(&reads.collect::<Option<Vec<_>>>()?, ctx.clock)?;
     let bytes: usize = replies.iter().map(Reply::size).sum();
     if bytes >= LARGE_VALUE {

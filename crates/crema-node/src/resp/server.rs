@@ -104,8 +104,8 @@ impl ProgramListener {
     }
 }
 
-/// Most connections of a listener that share the driver's thread. Each uses it for about 0.1 ms at a time, so heartbeats
-/// wait for about 13 ms. More connections run on the runtime `others`.
+/// Most connections of a listener that share the driver's thread. [`super::thread_share`] limits their time there.
+/// More connections run on the runtime `others`.
 const MAX_SHARED: usize = 128;
 
 #[derive(Debug)]
@@ -278,7 +278,11 @@ impl Acceptor {
         };
         let task = match &self.others {
             Some(others) if self.tasks.len() >= MAX_SHARED => self.tasks.spawn_on(connection, others),
-            _ => self.tasks.spawn(connection),
+            Some(_) => {
+                let share = self.front.core_share.clone();
+                self.tasks.spawn(async move { share.run(Box::pin(connection)).await })
+            }
+            None => self.tasks.spawn(connection),
         };
         self.open.insert(task.id(), outbox);
         let _ = info.task.set(task);

@@ -55,6 +55,7 @@ pub(crate) fn view_of(arcs: &[(u16, u16)]) -> RoutingView {
             leader: Some(leader),
             term: Term(5),
             published: None,
+            has_unknown_write: false,
             own_term: Term(5),
             replicas: (1..=3).map(|n| (NodeId(n), ReplicaId::new(1, n as u32), crema_shard::Standing::Voter)).collect(),
             down: None,

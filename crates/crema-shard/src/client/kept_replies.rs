@@ -6,9 +6,10 @@
 //!                \--> it lags --> the gateway repeats the write, and asks for the whole reply
 //! ```
 
-use super::gateway::{Gateway, is_same_request, takes_kept_reply};
+use super::gateway::Gateway;
 use crate::context::Context;
 use crate::effect::ShardResult;
+use crate::message::request_ids::{is_same_request, takes_kept_reply};
 use crate::message::{Answer, Ticket};
 use crate::replicas::Replicas;
 use crema_core::limits::request_limits;

@@ -134,9 +134,8 @@ impl Clients {
 
     #[inline]
     fn note_time(&mut self, cx: &Context, now: Now) {
-        if cx.has_version(WRITE_AGE_VERSION) {
-            self.gateway.set_wall_time(now.wall);
-        }
+        self.gateway.set_time(now.mono, cx.has_version(WRITE_AGE_VERSION).then_some(now.wall));
+        self.dispatcher.set_time(now.mono);
     }
 
     /// Returns whether there were any.
@@ -162,6 +161,9 @@ impl Clients {
             self.waits.take_results(now.mono, &mut cx.out);
             self.with_cross_shard_waits(cx, now, CrossShardWaits::take_results);
             any |= self.send_for_waits(cx);
+            if let Some(slots) = self.waits.take_unknown_slots() {
+                self.gateway.set_unknown_waiters(slots);
+            }
             let of_clients = cx.out.host.results.extract_if(.., |result| result.requester.client().is_some());
             cx.out.completions.extend(of_clients.filter_map(ShardResult::into_completion));
             self.dispatcher.take_results(&mut cx.out.completions, |conn| self.gateway.account(conn));
@@ -361,6 +363,8 @@ impl Clients {
     /// Once at the end of each poll.
     pub(crate) fn end_poll(&mut self, cx: &mut Context, now: Now) {
         self.dispatcher.take_done(&mut cx.out.completions);
+        // The shell publishes the view before it passes on the results of this poll.
+        cx.view_stale |= self.gateway.take_hidden_change();
         self.coordinators.end_poll(&self.gateway, now.mono);
     }
 
@@ -375,6 +379,13 @@ impl Clients {
     ) -> Option<(Option<NodeId>, Term)> {
         if let Answer::Kept(bytes) = answer {
             self.kept_replies.wait_for(shard, id, bytes, now.mono);
+            return None;
+        }
+        if let Answer::Worked { micros, stops_writes } = answer {
+            let work = self.gateway.work_of(shard, id, Duration::from_micros(micros), stops_writes);
+            cx.out
+                .worked
+                .extend(work.and_then(|(conn, work)| Some((conn, self.dispatcher.work_of_request(conn, work)?))));
             return None;
         }
         if id & KIND_INDEX != KIND_INDEX {
@@ -415,8 +426,9 @@ impl Clients {
 
     // ---- time --------------------------------------------------------------------------------------------------
 
-    /// These shards wait for long work, so their requests get one more tick. Call this before [`Clients::tick`].
+    /// Moves deadlines: for progress, and because these shards wait for long work. Call this before [`Clients::tick`].
     pub(crate) fn postpone(&mut self, cx: &mut Context, shards: &std::collections::BTreeSet<ShardId>, now: Now) {
+        self.note_time(cx, now);
         let earlier = cx.out.postponed.len();
         self.gateway.postpone(shards, cx.config.timing.tick, now.mono, &mut cx.out.postponed);
         self.dispatcher.postpone(&cx.out.postponed[earlier..]);
@@ -458,6 +470,16 @@ impl Clients {
     /// The owners of the slots.
     pub(crate) fn slots(&self) -> &SlotMap {
         self.dispatcher.map()
+    }
+
+    /// See [`crate::ShardRoute::has_unknown_write`].
+    pub(crate) fn has_unknown_write(&self, route: &crate::ShardRoute) -> bool {
+        self.gateway.hides(route.id, route.range)
+    }
+
+    /// See [`Gateway::take_queue_delay`].
+    pub(crate) fn take_queue_delay(&mut self) -> Duration {
+        self.gateway.take_queue_delay()
     }
 
     /// Requests taken but not completed.

@@ -155,17 +155,9 @@ mod tests {
         MonoTime(ms * 1_000_000)
     }
     fn read(token: u64) -> ShardRequest {
-        ShardRequest {
-            rank: None,
-            requester: crate::Requester::Client(ConnId(token % 2)),
-            token: Token(token),
-            to: S.into(),
-            write: false,
-            level: ReadLevel::Bounded(AGE),
-            ops: Bytes::new(),
-            room: 1024,
-            deadline: at(5_000),
-        }
+        let from = (crate::Requester::Client(ConnId(token % 2)), Token(token));
+        let request = ShardRequest::write(from, S.into(), Bytes::new(), at(5_000));
+        ShardRequest { write: false, level: ReadLevel::Bounded(AGE), room: 1024, ..request }
     }
     fn tokens(list: &[ShardRequest]) -> Vec<u64> {
         list.iter().map(|r| r.token.0).collect()

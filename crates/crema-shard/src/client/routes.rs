@@ -116,6 +116,9 @@ impl Clients {
         if state.cluster_version >= crema_core::version::CHAIN_VERSION {
             self.gateway.allow_replacing();
         }
+        if state.cluster_version >= crema_core::version::FENCE_VERSION {
+            self.gateway.settle_unknown_writes(cx.config.process().tracker());
+        }
     }
 
     /// Routes by the slots of the present table. `before` belongs to the previous one.
@@ -124,7 +127,7 @@ impl Clients {
         let has_merged =
             before.ids() > 0 && (0..cx.lineage.ids()).map(ShardId).any(|id| has_ended(id) && before.end(id).is_none());
         self.dispatcher.set_map(state.slots(), state.epoch);
-        self.gateway.set_shards(state.shards.len());
+        self.gateway.set_shards(state.shards.len(), self.dispatcher.map());
         if has_merged {
             self.dispatcher.note_merge(state.epoch);
         }

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use crema_core::{MonoTime, ShardId};
 use std::hash::{Hash, Hasher};
 use std::num::NonZeroU64;
+use std::time::Duration;
 
 /// Who sends a request, and gets its result. The requests of each one keep their order at a [`Destination`].
 ///
@@ -24,6 +25,8 @@ pub enum Requester {
     CrossShardWaits,
     /// The gateway lets a shard forget replies or chunks.
     Cleanup,
+    /// The gateway settles its unknown writes.
+    Fences,
     /// Blocking commands register, renew and confirm.
     WaitWrites,
     /// They fetch their replies.
@@ -114,6 +117,10 @@ pub struct ShardRequest {
     pub deadline: MonoTime,
     /// For a write with [`ClientRequest::follows`]. If it is dropped, so are those of its requester with a higher rank.
     pub rank: Option<NonZeroU64>,
+    /// When the gateway has got it. The gateway sets this, and the next field.
+    pub(crate) arrived: MonoTime,
+    /// It fails when its shard has made no progress for so long.
+    pub(crate) patience: Duration,
 }
 
 impl ShardRequest {
@@ -121,14 +128,16 @@ impl ShardRequest {
     #[inline]
     pub(crate) fn of_client(request: &ClientRequest, to: Destination, token: Token) -> ShardRequest {
         let ClientRequest { conn, write, level, room, deadline, .. } = *request;
-        let (requester, ops) = (Requester::Client(conn), request.ops.clone());
-        ShardRequest { requester, token, to, write, level, ops, room, deadline, rank: None }
+        let from = (Requester::Client(conn), token);
+        ShardRequest { write, level, room, ..ShardRequest::write(from, to, request.ops.clone(), deadline) }
     }
 
     /// A write of the node itself.
+    #[inline]
     pub(crate) fn write(from: (Requester, Token), to: Destination, ops: Bytes, deadline: MonoTime) -> ShardRequest {
         let ((requester, token), level) = (from, ReadLevel::Linearizable);
-        ShardRequest { requester, token, to, write: true, level, ops, room: 0, deadline, rank: None }
+        let (arrived, patience) = Default::default();
+        ShardRequest { requester, token, to, write: true, level, ops, room: 0, deadline, rank: None, arrived, patience }
     }
 
     /// Names it among all open requests.
@@ -136,6 +145,19 @@ impl ShardRequest {
     pub fn id(&self) -> (Requester, Token) {
         (self.requester, self.token)
     }
+}
+
+/// How long a leader has worked on one command, without its wait.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Work {
+    /// Of its request.
+    pub token: Token,
+    /// Its position in a run.
+    pub command: usize,
+    /// So far, if it still runs.
+    pub time: Duration,
+    /// If it is a script that has stopped the writes of a shard: that shard, and the operations of the request.
+    pub has_stopped: Option<(ShardId, Bytes)>,
 }
 
 /// The end of a [`ShardRequest`].

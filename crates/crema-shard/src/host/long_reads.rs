@@ -8,9 +8,11 @@
 use crate::TaskId;
 use crate::context::DataContext;
 use crate::leader::Read;
+use crate::limits::LEAST_REPORTED_WORK;
 use crate::message::{Answer, Ticket};
 use crema_core::limits::{PLAIN_REPLY_BYTES, request_limits};
 use crema_core::task::Task;
+use crema_core::version::PROGRESS_VERSION;
 use crema_core::{LongRead, MonoTime, Now, OpError, Outcome, ReadResult, Reply, ShardId};
 use std::time::Duration;
 
@@ -30,6 +32,8 @@ pub(super) struct LongReads {
     /// In the order of their arrival.
     open: Vec<Open>,
     last_number: u64,
+    /// See [`LongReads::take_queue_delay`].
+    longest_delay: Duration,
 }
 
 struct Open {
@@ -41,6 +45,8 @@ struct Open {
     /// Searches have workers of their own, because they can take much longer than their replies suggest.
     is_search: bool,
     stage: Stage,
+    /// Since when it waits for a worker, or has one.
+    since: MonoTime,
 }
 
 enum Stage {
@@ -78,6 +84,11 @@ impl LongReads {
         self.open.retain(|open| open.is_running() || now.since(open.asked) < LEASE);
     }
 
+    /// The longest wait for a worker since the last call.
+    pub(super) fn take_queue_delay(&mut self) -> Duration {
+        std::mem::take(&mut self.longest_delay)
+    }
+
     /// Takes a new long read, or its repetition.
     pub(super) fn serve(&mut self, cx: &mut DataContext<'_>, now: Now, shard: ShardId, read: Read, most_bytes: u32) {
         let Read { ticket, room, .. } = read;
@@ -105,6 +116,7 @@ impl LongReads {
                     asked,
                     stage,
                     is_search: false,
+                    since: now.mono,
                 });
                 return cx.replicas.request(shard, ticket, cx.out, |replica, out| replica.read(read, out));
             }
@@ -113,7 +125,12 @@ impl LongReads {
     }
 
     /// Call this before the answers of the replicas are returned.
-    pub(super) fn take_confirmed(&mut self, cx: &mut DataContext<'_>, answers: &[(ShardId, Ticket, Answer)]) {
+    pub(super) fn take_confirmed(
+        &mut self,
+        cx: &mut DataContext<'_>,
+        answers: &[(ShardId, Ticket, Answer)],
+        now: MonoTime,
+    ) {
         for (ticket, read) in cx.out.host.long_reads.drain(..) {
             if let Some(open) = self.find(ticket).filter(|open| matches!(open.stage, Stage::Confirming)) {
                 (open.is_search, open.stage) = (read.is_search(), Stage::Copied(read));
@@ -124,25 +141,30 @@ impl LongReads {
         }
         for (_, ticket, _) in answers.iter().filter(|(.., answer)| *answer == Answer::Working) {
             if let Some(open) = self.find(*ticket) {
-                open.stage = match std::mem::replace(&mut open.stage, Stage::Sending) {
-                    Stage::Copied(read) => Stage::Ready(read),
-                    other => other,
+                (open.stage, open.since) = match std::mem::replace(&mut open.stage, Stage::Sending) {
+                    Stage::Copied(read) => (Stage::Ready(read), now),
+                    other => (other, open.since),
                 };
             }
         }
-        self.start(cx);
+        self.start(cx, now);
     }
 
     /// The replies for other nodes share the memory of the backlog. The largest one does not count, so that it neither
     /// waits for ever, nor lets others wait.
-    fn start(&mut self, cx: &mut DataContext<'_>) {
+    fn start(&mut self, cx: &mut DataContext<'_>, now: MonoTime) {
         let most_running = if cx.replicas.max_memory() > 0 { RUNNING_WITH_MEMORY_LIMIT } else { RUNNING };
+        let mut working = Vec::from_iter((0..self.open.len()).filter(|position| self.open[*position].is_running()));
         for position in 0..self.open.len() {
+            let Stage::Ready(read) = &self.open[position].stage else { continue };
+            if read.awaits_build() {
+                self.open[position].since = now;
+                continue;
+            }
             let next = &self.open[position];
-            let running = || self.open.iter().filter(|open| open.is_running());
+            let running = || working.iter().map(|position| &self.open[*position]);
             let rivals = || running().filter(|open| open.is_search == next.is_search);
-            if !matches!(&next.stage, Stage::Ready(read) if !read.awaits_build())
-                || rivals().count() >= most_running
+            if rivals().count() >= most_running
                 || rivals().filter(|open| open.shard == next.shard).count() >= RUNNING_IN_SHARD
             {
                 continue;
@@ -158,7 +180,9 @@ impl LongReads {
                 continue;
             }
             self.last_number += 1;
-            let Open { room, most, stage, .. } = &mut self.open[position];
+            working.push(position);
+            let Open { room, most, stage, since, .. } = &mut self.open[position];
+            self.longest_delay = self.longest_delay.max(now.since(std::mem::replace(since, now)));
             let (room, most, Stage::Ready(read)) = (*room, *most, std::mem::replace(stage, Stage::Sending)) else {
                 continue;
             };
@@ -168,7 +192,7 @@ impl LongReads {
         }
     }
 
-    pub(super) fn task_done(&mut self, cx: &mut DataContext<'_>, number: u64) {
+    pub(super) fn task_done(&mut self, cx: &mut DataContext<'_>, number: u64, now: MonoTime) {
         let is_awaited = |open: &&mut Open| matches!(open.stage, Stage::Running(running, _) if running == number);
         let Some(open) = self.open.iter_mut().find(is_awaited) else { return };
         let Stage::Running(_, task) = std::mem::replace(&mut open.stage, Stage::Sending) else { return };
@@ -180,6 +204,10 @@ impl LongReads {
         let (ticket, is_cancelled) = (open.ticket, open.asked == MonoTime(0));
         let is_over = is_cancelled || ticket.origin == cx.config.node || !request_limits().is_large(answer.size());
         if !is_cancelled {
+            let (time, version) = (now.since(open.since), cx.state.as_ref().map_or(0, |state| state.cluster_version));
+            if time >= LEAST_REPORTED_WORK && version >= PROGRESS_VERSION {
+                cx.out.host.answers.push((open.shard, ticket, Answer::worked(time, false)));
+            }
             cx.out.host.answers.push((open.shard, ticket, answer));
         }
         self.open.retain(|open| !(is_over && open.ticket == ticket));

@@ -180,7 +180,9 @@ impl Host {
             Input::JobAsks(id, question) => {
                 self.transactions.take_question(cx, self.clients.slots(), now, id, question)
             }
-            Input::TaskDone(TaskId::LongRead(number)) => self.long_reads.task_done(&mut cx.for_data(), number),
+            Input::TaskDone(TaskId::LongRead(number)) => {
+                self.long_reads.task_done(&mut cx.for_data(), number, now.mono)
+            }
             Input::TaskDone(TaskId::Indexing(worker)) => {
                 self.indexing.task_done(worker.into(), &cx.replicas, &mut cx.out)
             }
@@ -190,6 +192,11 @@ impl Host {
             Input::TaskDone(TaskId::Loan(id)) => cx.replicas.loan_done(id, &mut cx.out),
             Input::JobWorks(id) => {
                 cx.replicas.lead(id.shard, &mut cx.out, |leading, _, _| leading.leader.job_works(id));
+            }
+            Input::JobHasWorked(id, tag, time) => {
+                cx.replicas.with_leading(id.shard, &mut cx.out, |leading, group, out| {
+                    leading.leader.job_has_worked(group, (id, tag), time, out)
+                });
             }
             Input::JobDone(id, result) => {
                 self.load.count_wide_scripts(result.as_ref().map_or(0, |result| result.wide_requests));
@@ -335,6 +342,9 @@ impl Host {
         self.clients.postpone(cx, &delayed, now);
         cx.links.tick(now.mono);
         self.clients.tick(cx, now);
+        self.observing
+            .queue_delay
+            .note(self.clients.take_queue_delay().max(self.long_reads.take_queue_delay()), now.mono);
         self.transactions.tick(cx, self.clients.slots(), self.backups.is_any_running(), now);
         self.with_backups(now, |backups, cx| backups.tick(cx, now));
     }
@@ -439,6 +449,7 @@ impl Host {
             counters: self.observing.counters(&self.cx, self.transactions.counts(), self.clients.retries()),
             commit_times: self.observing.commit_times,
             in_flight: self.in_flight(),
+            queue_delay: self.observing.queue_delay.of_last_second,
             subscribed: self.clients.subscribed(),
             reports: self.observing.reports.clone(),
             ..self.report().status()

@@ -9,8 +9,9 @@ use crate::tracker::Source;
 use crate::txn::TxnCounts;
 use bytes::Bytes;
 use crema_core::version::REPORTS_VERSION;
-use crema_core::{NodeId, Now};
+use crema_core::{MonoTime, NodeId, Now};
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 #[derive(Debug, Default)]
 pub(super) struct Observing {
@@ -20,6 +21,24 @@ pub(super) struct Observing {
     pub(super) commit_times: Histogram,
     /// The last report of each connected node, and when it arrived.
     pub(super) reports: BTreeMap<NodeId, (Bytes, Now)>,
+    pub(super) queue_delay: QueueDelay,
+}
+
+/// The longest wait of a request for its turn.
+#[derive(Debug, Default)]
+pub(super) struct QueueDelay {
+    pub(super) of_last_second: Duration,
+    of_this_second: Duration,
+    since: MonoTime,
+}
+
+impl QueueDelay {
+    pub(super) fn note(&mut self, delay: Duration, now: MonoTime) {
+        self.of_this_second = self.of_this_second.max(delay);
+        if now.since(self.since) >= Duration::from_secs(1) {
+            (self.of_last_second, self.since) = (std::mem::take(&mut self.of_this_second), now);
+        }
+    }
 }
 
 /// `Observing::counters` describes them.

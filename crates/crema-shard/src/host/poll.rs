@@ -2,12 +2,12 @@
 
 use super::Host;
 use crate::client::copies::count_copies;
-use crate::client::gateway::{is_same_request, is_short_read};
 use crate::client::{STEP_ID, kept_replies};
 use crate::effect::{Effects, Stage};
 use crate::leader::Read;
 use crate::links::link::{Message, Room};
 use crate::members::Member;
+use crate::message::request_ids::{is_same_request, is_short_read};
 use crate::message::{Answer, MAX_FRAME_BYTES, NO_SHARD, Request, RequestBody, Ticket};
 use crate::reshape::merge;
 use bytes::Bytes;
@@ -67,7 +67,7 @@ impl Host {
             self.advance_reshaping(now);
             has_moved = true;
         }
-        self.long_reads.take_confirmed(&mut self.cx.for_data(), &answers);
+        self.long_reads.take_confirmed(&mut self.cx.for_data(), &answers, now.mono);
         roles.into_iter().for_each(|shard| self.leadership_changed(shard, now));
         answers.drain(..).for_each(|(shard, ticket, answer)| self.return_answer(now, shard, ticket, answer));
         self.answers = answers;
@@ -230,7 +230,8 @@ impl Host {
     /// Puts the view into the effects if it has changed.
     fn publish_view(&mut self) {
         if std::mem::take(&mut self.cx.view_stale) {
-            let view = self.report().view(self.clients.slots());
+            let mut view = self.report().view(self.clients.slots());
+            view.shards.iter_mut().for_each(|route| route.has_unknown_write = self.clients.has_unknown_write(route));
             if !std::mem::replace(&mut self.is_view_sent, true) || view != *self.view {
                 self.view = Arc::new(view);
                 self.cx.out.view = Some(self.view.clone());

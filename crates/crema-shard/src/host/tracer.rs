@@ -57,7 +57,8 @@ impl Tracer {
         answer: &Answer,
         now: MonoTime,
     ) -> Option<Span> {
-        let trace = self.sample(shard, ticket)?;
+        let trace =
+            self.sample(shard, ticket).filter(|_| !matches!(answer, Answer::Working | Answer::Worked { .. }))?;
         let (start, write) = self.open.remove(&(trace, stage))?;
         let refused = !matches!(answer, Answer::Outcome(Outcome::Reply(_)) | Answer::Larger(_));
         Some(Span { trace, stage, shard, write, refused, start, end: now })

@@ -98,6 +98,8 @@ pub struct HostStatus {
     pub cross_shard: TxnCounts,
     /// Requests taken but not completed.
     pub in_flight: usize,
+    /// The longest time for which a request has waited for its turn, in the last second.
+    pub queue_delay: std::time::Duration,
     /// The channels, patterns and shard channels that have subscribers at this node.
     pub subscribed: [usize; 3],
     /// `None` without a data directory.
@@ -164,6 +166,7 @@ impl Report<'_> {
                     leader: claim.leader,
                     term: claim.term,
                     published: self.cx.replicas.get(shard).and_then(|r| r.group().published()).cloned(),
+                    has_unknown_write: false,
                     own_term: self.cx.replicas.get(shard).map_or(Term(0), |r| r.leadership().term),
                     replicas: self.placed(state, shard),
                     down: self.cx.down(shard).cloned(),

@@ -12,7 +12,9 @@ use super::queue::{Queued, QueuedWrite, Source};
 use crate::effect::Effects;
 use crate::group::Group;
 use crate::input::JobId;
+use crate::message::request_ids::is_of_cross_shard_session;
 use crate::message::{Answer, Ticket};
+use crema_core::extras::fences::Fence;
 use crema_core::job::{Job, JobRequest, JobResult, Predecessor, Reserve};
 use crema_core::limits::{MAX_JOB_REQUESTS, MAX_TXN_REQUESTS, TARGET_ENTRY_BYTES};
 use crema_core::log::codec::{EntryBody, Ops};
@@ -160,6 +162,7 @@ impl Leader {
             None => Some(machine.job(stamp, wall_offset, requests, reserve)),
         };
         let Some(job) = job else { return };
+        self.progress.note(Source::Shard);
         self.scripts.hand_over(group, &self.queues, job, Source::Shard, writes, out);
         commands.into_iter().for_each(|commands| self.scripts.follow(group.last_index(), commands));
     }
@@ -274,6 +277,7 @@ impl Leader {
         );
         let writes = Some(requests.len()).filter(|_| self.queues[batch.source].taken == batch.taken)?;
         let job = make(group, requests)?;
+        self.progress.note(batch.source);
         Some(self.scripts.hand_over(group, &self.queues, job, batch.source, writes, out))
     }
 
@@ -285,6 +289,24 @@ impl Leader {
     pub(crate) fn take_batch(&mut self, batch: Batch, count: usize) -> Option<Vec<Ticket>> {
         let queue = Some(&mut self.queues[batch.source]).filter(|queue| queue.taken == batch.taken)?;
         Some(queue.take(count, false).iter().filter_map(Queued::write).map(|write| write.ticket).collect())
+    }
+
+    /// Drops the copies of writes that their gateways have given up. Returns whether there were any. The shard must be
+    /// locked, and its job must have ended.
+    pub(crate) fn drop_fenced(&mut self, group: &Group, fences: &[Fence], out: &mut Effects) -> bool {
+        let is_fenced = |QueuedWrite { ticket, tag, ops, script, .. }: &QueuedWrite| {
+            let (first, end) = (tag.seq.0, tag.seq.0 + u64::from(Run::numbers_of(ops)));
+            let session = (ticket.process.tracker(), is_of_cross_shard_session(ticket.id));
+            let has_it = |(process, writes): &Fence| {
+                (*process, writes.is_cross_shard_session) == session && first <= writes.last && writes.first < end
+            };
+            script.is_some() && fences.iter().any(has_it)
+        };
+        let dropped = [self.queues.shard.take_if(is_fenced), self.queues.cross_shard.take_if(is_fenced)];
+        let before = out.host.answers.len();
+        let writes = dropped.iter().flatten().filter_map(Queued::write);
+        out.host.answers.extend(writes.map(|write| (group.shard(), write.ticket, Answer::Lost)));
+        out.host.answers.len() > before
     }
 
     // ---- memory and fairness for locks ---------------------------------------------------------------------------

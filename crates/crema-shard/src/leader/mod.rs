@@ -18,6 +18,7 @@ mod full_disks;
 mod jobs;
 mod long_polls;
 mod memory;
+mod progress;
 mod proposals;
 mod proposing;
 mod publishing;
@@ -28,6 +29,7 @@ mod scripts;
 mod share;
 mod tracking;
 mod waiters;
+mod work;
 
 pub(crate) use jobs::{Batch, NextJob, Progress};
 pub use reading::AnswerRooms;
@@ -63,6 +65,7 @@ pub(crate) struct Leader {
     proposals: Proposals,
     /// The rest of a large entry.
     unproposed: Option<proposing::Unproposed>,
+    progress: progress::ProgressReports,
     reading: Reading,
     scripts: scripts::JobScheduler,
     memory: Memory,
@@ -75,6 +78,7 @@ pub(crate) struct Leader {
     digest_proposed: LogIndex,
     /// Ticks for which it has done long work without a break.
     long_ticks: u32,
+    long_write: Option<work::LongWrite>,
 }
 
 impl Leader {
@@ -87,6 +91,7 @@ impl Leader {
             queues: Queues::default(),
             proposals: Proposals::default(),
             unproposed: None,
+            progress: Default::default(),
             reading: Reading::default(),
             scripts: Default::default(),
             memory: Memory::new(group, share),
@@ -99,6 +104,7 @@ impl Leader {
             proposed_version: None,
             digest_proposed: LogIndex(0),
             long_ticks: 0,
+            long_write: None,
         };
         ended.remove_waiters(group, &mut leader.queues.shard, now);
         leader
@@ -276,6 +282,7 @@ impl Leader {
         out: &mut Effects,
     ) {
         self.memory.delay(need_memory);
+        self.time_long_write(group, now, out);
         if !self.publishing.has_taken_over && group.raft().applied_term() == group.term() {
             self.take_over_messages(group, now, out);
         }
@@ -291,6 +298,12 @@ impl Leader {
                 for (ticket, outcome) in tickets.iter().zip(outcomes) {
                     let commands = if let Outcome::Reply(reply) = &outcome { reply.commands() } else { 1 };
                     group.counts.writes += u64::from(commands);
+                    if let Outcome::Reply(reply) = &outcome {
+                        self.progress.note(Source::of(*ticket));
+                        if !reply.is_drop() {
+                            self.scripts.note_progress(Source::of(*ticket));
+                        }
+                    }
                     self.answer(group, *ticket, Answer::Outcome(outcome), now, out);
                 }
                 out.host.committed.push((group.shard(), proposed, tickets));
@@ -380,6 +393,8 @@ impl Leader {
         let works = has_long_job || group.state().is_applying() || self.is_between_chunks() || is_executing;
         self.long_ticks = if works { self.long_ticks.saturating_add(1) } else { 0 };
         self.scripts.enforce_limits(&mut self.queues);
+        let queued = self.queues.shard.writes().chain(self.queues.cross_shard.writes()).map(|write| write.ticket);
+        self.progress.tick(group, self.proposals.tickets().chain(queued), out);
     }
 
     /// The work of a tick for its state: expiry, eviction, waiters and digests.

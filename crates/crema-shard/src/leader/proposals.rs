@@ -59,6 +59,11 @@ impl Proposals {
         self.waiting.drain(..).flat_map(|p| p.tickets).collect()
     }
 
+    /// The oldest first.
+    pub(super) fn tickets(&self) -> impl Iterator<Item = Ticket> {
+        self.waiting.iter().flat_map(|proposal| &proposal.tickets).copied()
+    }
+
     /// Number of waiting requests.
     pub(super) fn len(&self) -> usize {
         self.tickets

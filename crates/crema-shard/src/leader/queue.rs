@@ -2,6 +2,7 @@
 
 use crate::group::Group;
 use crate::message::Ticket;
+use crate::message::request_ids::is_of_cross_shard_session;
 use bytes::Bytes;
 use crema_core::limits::PLAIN_REQUEST_BYTES;
 use crema_core::{Incarnation, OpError, SessionTag};
@@ -35,11 +36,19 @@ impl IndexMut<Source> for Queues {
 }
 
 /// The queue that has the writes of a job.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Source {
     #[default]
     Shard,
     CrossShard,
+}
+
+impl Source {
+    /// By the session of a write.
+    #[inline]
+    pub(super) fn of(ticket: Ticket) -> Source {
+        if is_of_cross_shard_session(ticket.id) { Source::CrossShard } else { Source::Shard }
+    }
 }
 
 pub(super) enum Queued {
@@ -165,14 +174,18 @@ impl Queue {
 
     /// Takes the writes that know fewer splits.
     pub(super) fn take_outdated(&mut self, splits: u32) -> Vec<Queued> {
-        let is_outdated = |item: &mut Queued| item.write().is_some_and(|write| write.splits < splits);
-        let outdated = Vec::from_iter(self.items.extract_if(.., is_outdated));
-        for write in outdated.iter().filter_map(Queued::write) {
+        self.take_if(|write| write.splits < splits)
+    }
+
+    /// Takes writes from any place. No job may have them.
+    pub(super) fn take_if(&mut self, goes: impl Fn(&QueuedWrite) -> bool) -> Vec<Queued> {
+        let taken = Vec::from_iter(self.items.extract_if(.., |item| item.write().is_some_and(&goes)));
+        for write in taken.iter().filter_map(Queued::write) {
             self.taken += 1;
             self.bytes -= write.ops.len();
             self.scripts -= usize::from(write.script.is_some());
         }
-        outdated
+        taken
     }
 
     /// Takes the first `writes` writes, and with `others` all items that are no writes.

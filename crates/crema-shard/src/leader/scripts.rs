@@ -29,13 +29,15 @@ pub(super) struct JobScheduler {
     job: Option<StartedJob>,
     /// The sum of this replica's ticks. It stands still while the process is paused.
     clock: Duration,
+    /// When each queue has last had a write that was not dropped.
+    advanced: [Duration; 2],
 }
 
 #[derive(Debug)]
 struct StartedJob {
     id: JobId,
     since: Duration,
-    /// When its first script reaches the time limit. Time in the queue counts.
+    /// When its first script reaches the time limit.
     deadline: Duration,
     /// It has no script, or an uploaded request. So its time says nothing about a script.
     is_long: bool,
@@ -70,6 +72,12 @@ impl JobScheduler {
         self.clock
     }
 
+    /// A write of this queue was executed. So the time of the others begins again.
+    #[inline]
+    pub(super) fn note_progress(&mut self, source: Source) {
+        self.advanced[source as usize] = self.clock;
+    }
+
     pub(super) fn stop_job(&mut self) {
         self.job = None;
     }
@@ -83,6 +91,16 @@ impl JobScheduler {
         let result = self.job.as_mut().filter(|job| job.id == id)?.result.take();
         self.job.take_if(|_| result.is_some());
         Some(result)
+    }
+
+    /// None if the job is gone.
+    pub(super) fn writes_of<'q>(
+        &self,
+        queues: &'q Queues,
+        id: JobId,
+    ) -> impl Iterator<Item = &'q QueuedWrite> + use<'q> {
+        let job = self.job.as_ref().filter(|job| job.id == id).map(|job| (job.source, job.writes));
+        job.into_iter().flat_map(|(source, writes)| queues[source].writes().take(writes))
     }
 
     fn running_for(&self, least: Duration) -> Option<&StartedJob> {
@@ -186,10 +204,11 @@ impl JobScheduler {
         }
     }
 
-    /// The error for a write that must not run any more. `late` is for one that has waited too long.
+    /// The error for a write that must not run any more. `late` is for one whose queue has not moved for too long.
     pub(super) fn refusal_of(&self, group: &Group, write: &QueuedWrite, late: OpError) -> Option<OpError> {
         let script = write.script?;
-        script.refusal.or((script.since + script_limit(group.raft().timing()) <= self.clock).then_some(late))
+        let since = script.since.max(self.advanced[Source::of(write.ticket) as usize]);
+        script.refusal.or((since + script_limit(group.raft().timing()) <= self.clock).then_some(late))
     }
 
     /// The first writes of a queue, for a job.
@@ -227,10 +246,10 @@ impl JobScheduler {
         let runs = |write: &&QueuedWrite| self.refusal_of(group, write, OpError::ScriptsBusy).is_none();
         let first = queues[source].writes().take(writes).filter(runs).find_map(|write| write.script);
         let (since, stop) = (self.clock, job.stop_signal());
-        let deadline = first.map_or(Duration::MAX, |script| match group.raft().timing().script_run_limit {
+        let deadline = first.map_or(Duration::MAX, |_| match group.raft().timing().script_run_limit {
             // The last script of a job can start late.
             Some(limit) => since + YIELD_AGE + limit,
-            None => script.since + script_limit(group.raft().timing()),
+            None => since + script_limit(group.raft().timing()),
         });
         let (allows_large, uploaded) = (job.allows_large(), job.uploaded_bytes());
         let (deadline, is_long) = match job.runs_scripts() {

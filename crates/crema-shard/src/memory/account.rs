@@ -9,6 +9,7 @@ use crema_core::mutant::{Mutant, planted};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
 use std::task::Waker;
+use std::time::Duration;
 
 /// The memory of one client.
 #[derive(Debug)]
@@ -24,6 +25,8 @@ pub struct Account {
     pub(super) stalled_ms: AtomicU64,
     pub(super) needs_pool: AtomicBool,
     first_open: AtomicU64,
+    /// See [`Account::take_queue_delay`].
+    queue_delay_us: AtomicU64,
     waker: OnceLock<Waker>,
 }
 
@@ -41,6 +44,7 @@ impl Ledger {
             stalled_ms,
             needs_pool,
             first_open: u64::MAX.into(),
+            queue_delay_us: 0.into(),
             waker,
         })
     }
@@ -71,6 +75,18 @@ impl Account {
     #[inline]
     pub fn set_first_open(&self, token: Token) {
         self.first_open.store(token.0, Relaxed);
+    }
+
+    /// One of its requests has waited so long for admission.
+    pub(crate) fn note_queue_delay(&self, delay: Duration) {
+        self.queue_delay_us.fetch_max(delay.as_micros() as u64, Relaxed);
+    }
+
+    /// The longest such wait since the last call.
+    #[inline]
+    pub fn take_queue_delay(&self) -> Duration {
+        let has_waited = self.queue_delay_us.load(Relaxed) > 0;
+        Duration::from_micros(if has_waited { self.queue_delay_us.swap(0, Relaxed) } else { 0 })
     }
 
     /// Whether this reply must wait: an earlier one is open, and the client holds more than half of the pool.

@@ -248,12 +248,19 @@ pub enum Answer {
     Txn(OfTxn<TxnReport>),
     /// The read takes long. Send it as a [`RequestBody::LongRead`].
     Long,
-    /// The leader has the long read, and will answer it.
+    /// The leader has the long read, and will answer it. From cluster version 18 on, also for a write whose queue moves.
     Working,
     /// Only the log can execute the long read. Send it like a write.
     NeedsLog,
     /// The reply of the write has this size. The session in the gateway's own replica keeps it, too.
     Kept(u64),
+    /// The request has worked for so long. Its reply follows. Needs cluster version 18.
+    Worked {
+        /// In microseconds.
+        micros: u64,
+        /// Whether it is a script for which gateways refuse writes.
+        stops_writes: bool,
+    },
 }
 
 /// The operation of a request that has only one.
@@ -265,6 +272,10 @@ impl Answer {
     /// For a step of a cross-shard transaction.
     pub(crate) fn report(job: crema_core::TxnId, report: TxnReport) -> Answer {
         Answer::Txn(Box::new((job, report)))
+    }
+
+    pub(crate) fn worked(time: std::time::Duration, stops_writes: bool) -> Answer {
+        Answer::Worked { micros: time.as_micros() as u64, stops_writes }
     }
 
     /// For a read that was meant for other slots than the shard has, and for such a write that was not executed.
@@ -313,6 +324,7 @@ enum WireAnswer {
     Working,
     NeedsLog,
     Kept(u64),
+    Worked { micros: u64, stops_writes: bool },
 }
 
 /// Appends an answer to a frame.
@@ -326,6 +338,7 @@ pub fn encode_answer(out: &mut Vec<u8>, shard: ShardId, id: u64, answer: &Answer
         Answer::Working => WireAnswer::Working,
         Answer::NeedsLog => WireAnswer::NeedsLog,
         Answer::Kept(bytes) => WireAnswer::Kept(*bytes),
+        &Answer::Worked { micros, stops_writes } => WireAnswer::Worked { micros, stops_writes },
         Answer::Larger(bytes) => WireAnswer::Larger(*bytes),
         Answer::Txn(report) => WireAnswer::Txn(report.clone()),
     };
@@ -364,6 +377,7 @@ pub fn decode_answers(frame: &Bytes) -> Result<Vec<(ShardId, u64, Answer)>, Code
             WireAnswer::Working => Answer::Working,
             WireAnswer::NeedsLog => Answer::NeedsLog,
             WireAnswer::Kept(bytes) => Answer::Kept(bytes),
+            WireAnswer::Worked { micros, stops_writes } => Answer::Worked { micros, stops_writes },
             WireAnswer::Larger(bytes) => Answer::Larger(bytes),
             WireAnswer::Txn(report) => Answer::Txn(report),
         };

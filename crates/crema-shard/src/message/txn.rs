@@ -3,6 +3,7 @@
 
 use bytes::Bytes;
 use crema_core::extras::changes::Position;
+use crema_core::extras::fences::Fence;
 use crema_core::extras::offers::{LogPlace, ValueOffer};
 use crema_core::extras::script_clock::ScriptClock;
 use crema_core::job::LockedShard;
@@ -113,13 +114,19 @@ pub enum TxnReport {
     OfferLogged(LogIndex),
     /// As [`TxnReport::LockedAfter`], from a shard that lacks the outcomes of these jobs. Needs cluster version 17.
     LockedInDoubt(Box<LockedShard>, ScriptClock, Vec<TxnId>),
+    /// As [`TxnReport::LockedInDoubt`], from a shard that these writes must not reach. The list of jobs can be empty.
+    /// Needs cluster version 18.
+    LockedWithFences(Box<LockedShard>, ScriptClock, Vec<TxnId>, Vec<Fence>),
 }
 
 impl TxnReport {
-    /// Reports a lock.
-    pub(crate) fn locked(locked: LockedShard, machine: &crema_core::StateMachine) -> TxnReport {
-        let clock = machine.script_clock();
+    /// Reports a lock to this coordinator.
+    pub(crate) fn locked(locked: LockedShard, machine: &crema_core::StateMachine, coordinator: ShardId) -> TxnReport {
+        let (clock, fences) = machine.terms_for(coordinator);
         match clock == ScriptClock::default() {
+            _ if !fences.is_empty() => {
+                TxnReport::LockedWithFences(Box::new(locked), clock, machine.in_doubt().jobs().collect(), fences)
+            }
             _ if locked.has_key_locks => {
                 TxnReport::LockedInDoubt(Box::new(locked), clock, machine.in_doubt().jobs().collect())
             }

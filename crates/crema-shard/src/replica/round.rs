@@ -52,6 +52,7 @@ impl Replica {
         if let Some((Leading { leader, participant, .. }, group)) = self.led_mut() {
             participant.report_appended(group, out);
             leader.release_answers(group, now.mono, out);
+            leader.time_long_write(group, now.mono, out);
             out.host.coordinators.extend(leader.has_cross_shard_requests().then(|| group.shard()));
         }
         self.group.end_round(now, out);

@@ -59,7 +59,8 @@ impl World {
     pub(super) fn start_job(&mut self, node: NodeId, id: JobId, job: Job) {
         // Some jobs outlast a leader transfer.
         let longest = if self.rng.permille(10) && !self.conditions.has_quick_jobs { 300 * MS } else { MS };
-        self.schedule(node, id, Run { job, questions: Vec::new(), answers: Vec::new(), stopped_after: None }, longest);
+        let run = Run { job, questions: Vec::new(), answers: Vec::new(), stopped_after: None };
+        self.schedule(node, id, run, (self.conditions.job_time, longest));
     }
 
     pub(super) fn start_task(&mut self, node: NodeId, id: TaskId, runner: Runner) {
@@ -81,12 +82,12 @@ impl World {
         if let Some(at) = self.asking.iter().position(|(asker, _)| *asker == (node, process, id)) {
             let (_, mut run) = self.asking.swap_remove(at);
             run.answers.push(answer);
-            self.schedule(node, id, run, 100 * US);
+            self.schedule(node, id, run, (0, 100 * US));
         }
     }
 
-    fn schedule(&mut self, node: NodeId, id: JobId, run: Run, longest: u64) {
-        let at = self.now + self.rng.range(10 * US, longest);
+    fn schedule(&mut self, node: NodeId, id: JobId, run: Run, (least, longest): (u64, u64)) {
+        let at = self.now + least + self.rng.range(10 * US, longest);
         self.at(at, Event::Job { node, process: self.nodes[&node].process, id, run: Box::new(run) });
     }
 

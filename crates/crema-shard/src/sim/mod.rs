@@ -205,6 +205,8 @@ struct SimNode {
     paused_since: Option<u64>,
     inbox: VecDeque<Input>,
     wake_at: Option<u64>,
+    /// See [`Conditions::nanos_per_byte`].
+    busy_until: u64,
     out: BTreeMap<NodeId, u64>,
     /// Batches become durable in order.
     last_persist: u64,
@@ -395,6 +397,7 @@ impl World {
                 paused_since: None,
                 inbox: VecDeque::new(),
                 wake_at: None,
+                busy_until: 0,
                 out: BTreeMap::new(),
                 last_persist: 0,
                 last_state: 0,

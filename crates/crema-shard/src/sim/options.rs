@@ -105,6 +105,10 @@ pub struct Conditions {
     pub slow_checkpoints: Option<(NodeId, u64)>,
     /// Least time of a task on a worker thread.
     pub task_time: u64,
+    /// The same for a job.
+    pub job_time: u64,
+    /// Slow processors: after a round, a node rests for so long for each byte of its frames.
+    pub nanos_per_byte: u64,
     /// No job takes long. Otherwise one of a hundred takes up to 300 ms.
     pub has_quick_jobs: bool,
     /// Delay of a frame.
@@ -151,6 +155,8 @@ impl Default for Conditions {
             scripts_ignore_stop: false,
             slow_checkpoints: None,
             task_time: 0,
+            job_time: 0,
+            nanos_per_byte: 0,
             has_quick_jobs: false,
             delay: (100 * US, MS),
             bandwidth: None,

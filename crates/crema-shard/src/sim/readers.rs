@@ -134,8 +134,9 @@ impl World {
             return None;
         }
         let view = self.host(node)?.view();
-        let replica =
-            |op: Op<'_>| view.shard(view.shard_of(op.slot()?)?)?.published.clone().filter(|_| Published::answers(&op));
+        let replica = |op: Op<'_>| {
+            view.shard(view.shard_of(op.slot()?)?)?.readable().cloned().filter(|_| Published::answers(&op))
+        };
         ops.iter().map(replica).collect()
     }
 

@@ -22,8 +22,8 @@ impl World {
         let input = input.into();
         // Inputs that arrive close together share a round, as in a busy driver.
         let pause = self.rng.range(1, 100) * US;
-        let at = self.now + pause;
         let Some(n) = self.nodes.get_mut(&node).filter(|n| n.host.is_some()) else { return };
+        let at = (self.now + pause).max(n.busy_until);
         if n.inbox.len() >= MOST_INBOX && matches!(input, Input::Host(HostInput::Frame { .. })) {
             return;
         }
@@ -49,6 +49,9 @@ impl World {
         let Some(mut host) = n.host.take() else { return };
         let now = n.clock.now(self.now);
         let inbox = std::mem::take(&mut n.inbox);
+        let bytes =
+            |input: &Input| if let Input::Host(HostInput::Frame { frame, .. }) = input { frame.len() } else { 0 };
+        n.busy_until = self.now + self.conditions.nanos_per_byte * inbox.iter().map(bytes).sum::<usize>() as u64;
         n.untaken.retain(|(at, _)| *at > self.now);
         if inbox.is_empty() {
             if self.now - n.spins.0 > SPIN_TIME {
@@ -123,7 +126,7 @@ impl World {
             observer.after_step(seen, &mut self.violations);
         }
         // Like a driver, the node waits between rounds.
-        let next = n.clock.when(host.next_tick()).max(self.now + 10 * US);
+        let next = n.clock.when(host.next_tick()).max(self.now + 10 * US).max(n.busy_until);
         n.host = Some(host);
         let process = n.process;
         if n.wake_at.is_none_or(|w| w > next) {

@@ -18,10 +18,11 @@ use super::group_commit::{Answered, GroupCommit};
 use super::offers::{self, OfferSteps};
 use super::remote_steps::{base_at, will_reach};
 use crate::input::JobId;
-use crate::leader::{Batch, Progress};
+use crate::leader::{Batch, Leader, Progress};
 use crate::message::{TxnReport, TxnStep};
 use crate::timing::LOCK_TIMEOUT;
 use crema_core::error::Unavailable;
+use crema_core::extras::fences::Fence;
 use crema_core::extras::script_clock::ScriptClock;
 use crema_core::job::{Answer, Executed, JobResult, LockTimes, LockedShard, Opened, Question, TxnSetup};
 use crema_core::mutant::{Mutant, planted};
@@ -120,6 +121,8 @@ struct Member {
     appended: Option<(ReplicaId, Term, LogIndex)>,
     /// See [`TxnReport::LockedInDoubt`].
     in_doubt: Vec<TxnId>,
+    /// See [`TxnReport::LockedWithFences`].
+    fences: Vec<Fence>,
 }
 
 /// The attempt cannot commit.
@@ -284,6 +287,11 @@ impl Coordinator {
                 attempt.has_failed |=
                     !member.take_lock(LockedShard { has_key_locks: true, ..*locked }, clock, now.mono);
                 member.in_doubt = jobs;
+            }
+            (_, TxnReport::LockedWithFences(locked, clock, jobs, fences), Some(member)) => {
+                let locked = LockedShard { has_key_locks: !jobs.is_empty(), ..*locked };
+                attempt.has_failed |= !member.take_lock(locked, clock, now.mono);
+                (member.in_doubt, member.fences) = (jobs, fences);
             }
             (Phase::Running(_, Waiting::Execute(all)), TxnReport::Executed { number, result }, Some(member))
                 if number == member.steps =>
@@ -534,7 +542,7 @@ impl Coordinator {
         self.needs.extend(cross_shard.needs);
         // Making room takes some ticks.
         self.late = self.needs.keys().copied().collect();
-        if result.requests == 0 || attempt.send_missing_outcomes(node) {
+        if result.requests == 0 || attempt.send_missing_outcomes(node) || attempt.drop_fenced(node) {
             return Err(Abort);
         }
         attempt.release_global_lock(node);
@@ -611,6 +619,13 @@ impl Attempt {
         let missing = Vec::from_iter(all.filter(|(shard, job)| own.is_some_and(|own| own.has_committed(*job, *shard))));
         missing.iter().for_each(|(shard, job)| node.send(*shard, *job, TxnStep::Finish { has_committed: true }));
         !missing.is_empty()
+    }
+
+    /// Removes the writes that a member has fenced from the leader's queues. Returns whether there were any.
+    fn drop_fenced(&self, node: &mut impl Shards) -> bool {
+        let fences = Vec::from_iter(self.members.values().flat_map(|member| &member.fences).copied());
+        let drop = |_: &mut _, leader: &mut Leader, group: &mut _, out: &mut _| leader.drop_fenced(group, &fences, out);
+        !fences.is_empty() && !planted(Mutant::FenceIgnored) && node.lead(self.job.coordinator, drop) != Some(false)
     }
 
     /// Whether it waits for a lock while a lower rank waits for one of its own.

@@ -328,7 +328,7 @@ impl Participant {
         }
         if let Some(lock) = self.lock.as_mut().filter(|lock| lock.job == job) {
             lock.request.until = lock.request.until.max(request.until);
-            return group.data().map(|machine| TxnReport::locked(lock.locked, machine));
+            return group.data().map(|machine| TxnReport::locked(lock.locked, machine, job.coordinator));
         }
         // The coordinator has given up its earlier transactions.
         self.end_locks(leader, |other| {
@@ -486,7 +486,7 @@ impl Participant {
             reserve: leader.take_room(group, request.room),
             has_key_locks: !machine.in_doubt().is_empty(),
         };
-        let report = TxnReport::locked(locked, machine);
+        let report = TxnReport::locked(locked, machine, job.coordinator);
         if job.coordinator == group.shard() {
             self.own_ticket = Some(ticket);
         }

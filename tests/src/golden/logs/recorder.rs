@@ -265,6 +265,10 @@ impl Recorder {
             ["!pin", name] => {
                 crema_core::operation::search_index::PinIndex { db: key.db, name: name.as_bytes(), id: 1 }.into()
             }
+            ["!set-fences", process, which] => {
+                let list = if which == "some" { crate::golden::FENCE_LIST } else { &[0] };
+                crema_core::operation::fences::SetFences { slot, process: number(process), list }.into()
+            }
             ["!release", _, owner] => Release { key, owner }.into(),
             ["!throttle", _, burst, us, take] => {
                 Throttle { key, burst: number(burst), interval_us: number(us), take: number(take) }.into()

@@ -8,4 +8,5 @@ pub mod order;
 pub mod relaxed;
 pub mod serializable;
 pub mod set;
+pub mod settled;
 pub mod ttl;

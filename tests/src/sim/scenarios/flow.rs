@@ -15,7 +15,7 @@ fn large(bytes: usize) -> Command {
 }
 
 impl Scenario {
-    fn terms(&self) -> Vec<Term> {
+    pub(super) fn terms(&self) -> Vec<Term> {
         let term = |s| {
             self.world
                 .alive()

@@ -201,10 +201,25 @@ pub(super) fn moves(overview: &Overview, width: u16) -> Lines {
 }
 
 pub(super) fn slow_commands(overview: &Overview, width: u16) -> Lines {
-    let columns = [Right("when", 0), Right("took", 0), Right("node", 1), Left("client", 2), Left("command", 0)];
+    let columns = [
+        Right("when", 0),
+        Right("worked", 0),
+        Right("waited", 0),
+        Right("node", 1),
+        Left("client", 2),
+        Left("command", 0),
+    ];
     let rows = overview.slow_commands.iter().map(|slow| {
-        let (when, took) = (muted(ago(overview, slow.at_ms)), text(micros(slow.duration_us)));
-        [when, took, node_id(slow.node_id), text(&slow.client), text(&slow.command)]
+        let (when, work) = (muted(ago(overview, slow.at_ms)), slow.work_us.unwrap_or(0));
+        let worked = if work > 0 { text(micros(work)) } else { muted("-") };
+        [
+            when,
+            worked,
+            text(micros(slow.duration_us.saturating_sub(work))),
+            node_id(slow.node_id),
+            text(&slow.client),
+            text(&slow.command),
+        ]
     });
     titled("Slow commands", table(columns, rows, width), width)
 }

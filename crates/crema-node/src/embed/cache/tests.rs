@@ -49,6 +49,7 @@ fn view(shards: u16) -> RoutingView {
     let route = |i: u16| ShardRoute {
         range: SlotRange { start: i * size, end: (i + 1) * size },
         term: Term(1),
+        has_unknown_write: false,
         own_term: Term(1),
         ..ShardRoute::default()
     };

@@ -23,7 +23,7 @@ pub struct RemoteConfig {
     login: Option<(String, Secret)>,
     authorities: Option<Vec<u8>>,
     certificate: Option<OwnCertificate>,
-    timeout: Duration,
+    timeout: Option<Duration>,
     has_leader_routing: bool,
 }
 
@@ -36,6 +36,8 @@ pub(super) struct Target {
     pub(super) login: Option<(String, Secret)>,
     pub(super) tls: Option<Arc<ClientConfig>>,
     pub(super) timeout: Duration,
+    /// Whether the program has set it.
+    pub(super) is_timeout_strict: bool,
     pub(super) has_leader_routing: bool,
 }
 
@@ -47,7 +49,7 @@ impl RemoteConfig {
             login: None,
             authorities: None,
             certificate: None,
-            timeout: Duration::from_secs(10),
+            timeout: None,
             has_leader_routing: true,
         }
     }
@@ -71,10 +73,12 @@ impl RemoteConfig {
         self
     }
 
-    /// How long an operation may take, with the search for a node: 10 ms to a day, by default 10 s. A script gets a minute
-    /// more, and a blocking command all the time that it waits.
+    /// How long an operation may take, with the search for a node: 10 ms to a day. A script gets a minute more, and a
+    /// blocking command all the time that it waits.
+    ///
+    /// Without it, the search may take 10 s, and each operation gets that minute while its node answers.
     pub fn with_timeout(mut self, timeout: Duration) -> Self {
-        self.timeout = timeout;
+        self.timeout = Some(timeout);
         self
     }
 
@@ -114,12 +118,13 @@ impl RemoteConfig {
         let addrs = with_ports(
             addrs.ok_or(format!("the address needs 1 to {MAX_ADDRESSES} hosts, as in redis://a,b:6380,[::1]"))?,
         );
-        if !(Duration::from_millis(10)..=Duration::from_secs(86_400)).contains(&self.timeout) {
+        let (timeout, is_timeout_strict) = (self.timeout.unwrap_or(Duration::from_secs(10)), self.timeout.is_some());
+        if !(Duration::from_millis(10)..=Duration::from_secs(86_400)).contains(&timeout) {
             return Err("the timeout must be between 10 ms and a day".to_owned());
         }
         let login = self.login.map(Ok).or(login.map(user_and_password)).transpose()?;
         let tls = has_tls.then(|| trusting(self.authorities, self.certificate.as_ref())).transpose()?;
-        Ok(Target { addrs, db, login, tls, timeout: self.timeout, has_leader_routing: self.has_leader_routing })
+        Ok(Target { addrs, db, login, tls, timeout, is_timeout_strict, has_leader_routing: self.has_leader_routing })
     }
 }
 

@@ -22,8 +22,8 @@ use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 const LONG_CALLS: u32 = 4096;
 /// After each node has failed once.
 pub(super) const RETRY_AFTER: Duration = Duration::from_millis(50);
-/// The default of `long_script_limit_ms`.
-const FOR_SCRIPTS: Duration = Duration::from_secs(60);
+/// For scripts, and for the queue of an overloaded node. It is the default of `long_script_limit_ms`.
+const FOR_SLOW_CALLS: Duration = Duration::from_secs(60);
 /// For the last reply of a blocking command that its caller has left.
 const LAST_REPLY: Duration = Duration::from_secs(5);
 
@@ -35,6 +35,10 @@ pub(crate) struct Connections(Arc<Shared>);
 struct Shared {
     source: Source,
     timeout: Duration,
+    /// Whether the program has set it. Otherwise no call fails because others are before it.
+    is_timeout_strict: bool,
+    /// When a call last had its replies.
+    progress: Mutex<Instant>,
     idle: Mutex<Idle>,
     leaders: Leaders,
     short: Arc<Semaphore>,
@@ -51,24 +55,26 @@ enum Source {
 impl Connections {
     pub(crate) fn to_own_node(listener: ProgramListener) -> Connections {
         let timeout = listener.front.deadline;
-        Connections::new(Source::Own(listener), timeout)
+        Connections::new(Source::Own(listener), (timeout, false))
     }
 
     /// Returns when one node has accepted the login.
     pub(crate) async fn to_remote(config: RemoteConfig, random: u64) -> Result<Connections> {
         let target = config.resolve()?;
-        let timeout = target.timeout;
+        let timeout = (target.timeout, target.is_timeout_strict);
         let connections = Connections::new(Source::Remote(Nodes::new(target, random as u16 as usize)), timeout);
         connections.keep(connections.open(connections.deadline()).await?);
         Ok(connections)
     }
 
-    fn new(source: Source, timeout: Duration) -> Connections {
+    fn new(source: Source, (timeout, is_timeout_strict): (Duration, bool)) -> Connections {
         let [short, long] = [SHORT_CALLS, LONG_CALLS].map(|calls| Arc::new(Semaphore::new(calls as usize)));
         let is_stopping = watch::channel(false).0;
         Connections(Arc::new(Shared {
             source,
             timeout,
+            is_timeout_strict,
+            progress: Mutex::new(Instant::now()),
             idle: Mutex::default(),
             leaders: Leaders::default(),
             short,
@@ -112,7 +118,13 @@ impl Connections {
     pub(crate) async fn call(&self, request: &Request) -> Result<Replies> {
         let until = self.deadline();
         let _place = self.place(request.may_block).await?;
-        self.call_in_place(request, until).await
+        self.call_in_place(request, self.renewed(until)).await
+    }
+
+    /// The time of a call that has waited for others begins with their last reply.
+    fn renewed(&self, until: Instant) -> Instant {
+        let progress = || *self.0.progress.lock().unwrap_or_else(PoisonError::into_inner);
+        if self.0.is_timeout_strict { until } else { until.max(progress() + self.0.timeout) }
     }
 
     async fn call_in_place(&self, request: &Request, mut until: Instant) -> Result<Replies> {
@@ -147,8 +159,19 @@ impl Connections {
             return Err(CacheError::Stopped);
         }
         let (places, most) = if is_long { (&self.0.long, LONG_CALLS) } else { (&self.0.short, SHORT_CALLS) };
-        let busy = |_| CacheError::NotApplied { reason: format!("{most} other calls of this program took too long") };
-        timeout(self.0.timeout, places.clone().acquire_owned()).await.map_err(busy)?.or(Err(CacheError::Stopped))
+        let (mut place, mut until) = (std::pin::pin!(places.clone().acquire_owned()), self.deadline());
+        loop {
+            if let Ok(place) = timeout_at(until, &mut place).await {
+                return place.or(Err(CacheError::Stopped));
+            }
+            // Long calls need not end, although others do.
+            until = if is_long { until } else { self.renewed(until) };
+            if until <= Instant::now() {
+                return Err(CacheError::NotApplied {
+                    reason: format!("{most} other calls of this program took too long"),
+                });
+            }
+        }
     }
 
     /// One attempt. It returns the connection if that can be used again.
@@ -160,9 +183,10 @@ impl Connections {
     ) -> (Replies, Option<Connection>) {
         let (peer, mut replies) = (connection.peer, Vec::with_capacity(request.len()));
         let mut open = OpenCall { connections: self, request, connection: Some(connection) };
-        // An own node ends each command at its deadline.
+        // An own node ends each command whose shard makes no progress. A connection to another one can break in silence.
         let has_limit = !request.may_block && matches!(self.0.source, Source::Remote(_));
-        let until = has_limit.then(|| until + if request.has_script { FOR_SCRIPTS } else { Duration::ZERO });
+        let is_patient = request.has_script || !self.0.is_timeout_strict;
+        let until = has_limit.then(|| until + if is_patient { FOR_SLOW_CALLS } else { Duration::ZERO });
         let mut ended = Ok(());
         if let Some(connection) = &mut open.connection {
             ended = self.unless_silent(peer, until, self.round(connection, request, &mut replies)).await;
@@ -172,6 +196,8 @@ impl Connections {
         let has_failed = ended.is_err() || replies.allow_another_node();
         if has_failed {
             self.failed(peer.address);
+        } else {
+            *self.0.progress.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
         }
         (replies, open.connection.take().filter(|_| is_clean && !has_failed))
     }

@@ -699,9 +699,10 @@ function showLists() {
   const slow = table(overview.slow_commands, JSON.stringify, [
     ["Time", "", (slow) => time(slow.at_ms)],
     ["Command", "wide", (slow) => [code(slow.command), small(`from ${slow.client} on node ${slow.node_id}`)]],
-    ["Duration", "number", (slow) => micros(slow.duration_us)],
+    ["Worked", "number", (slow) => (slow.work_us ? micros(slow.work_us) : null)],
+    ["Waited", "number", (slow) => micros(slow.duration_us - (slow.work_us ?? 0))],
   ]);
-  show($("slow"), slow ?? empty("No slow commands", withCode("The newest entries of each `SLOWLOG` appear here.")));
+  show($("slow"), slow ?? empty("No slow commands", withCode("Commands that work or wait for longer than `slowlog-log-slower-than` appear here.")));
 
   const moves = table(overview.moves, (move) => move.shard, [
     ["Shard", "", (move) => move.shard],

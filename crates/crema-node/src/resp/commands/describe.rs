@@ -5,6 +5,42 @@ use bytes::BytesMut;
 use crema_core::command::{Args, At, Caller, FLAG_NAMES, KeySpec, List, Row, access, prepare, table};
 use crema_core::glob::glob_match;
 use crema_core::resp::encode::{self, Proto};
+use std::sync::OnceLock;
+
+/// A reply that never changes, in both protocols. Cluster clients ask for these at their start, often all at once.
+struct Constant([OnceLock<BytesMut>; 2]);
+
+impl Constant {
+    const fn new() -> Constant {
+        Constant([OnceLock::new(), OnceLock::new()])
+    }
+
+    fn write(&self, out: &mut BytesMut, proto: Proto, build: impl FnOnce(&mut BytesMut)) {
+        out.extend_from_slice(self.0[usize::from(proto == Proto::Resp3)].get_or_init(|| {
+            let mut reply = BytesMut::new();
+            build(&mut reply);
+            reply[..].into()
+        }));
+    }
+}
+
+/// COMMAND.
+pub(crate) fn all_details(out: &mut BytesMut, proto: Proto) {
+    static REPLY: Constant = Constant::new();
+    REPLY.write(out, proto, |out| {
+        encode::array(out, table::commands().len());
+        table::commands().iter().for_each(|row| details(out, proto, row));
+    });
+}
+
+/// COMMAND DOCS.
+pub(crate) fn all_docs(out: &mut BytesMut, proto: Proto) {
+    static REPLY: Constant = Constant::new();
+    REPLY.write(out, proto, |out| {
+        encode::map(out, proto, table::commands().len());
+        table::commands().iter().for_each(|row| docs(out, proto, row));
+    });
+}
 
 fn simple_set(out: &mut BytesMut, proto: Proto, items: &[&str]) {
     encode::set(out, proto, items.len());

@@ -183,17 +183,17 @@ fn ignore_switch(args: Args<'_>, out: &mut BytesMut) {
 }
 
 fn command_docs(proto: Proto, args: Args<'_>, out: &mut BytesMut) {
+    if args.len() == 2 {
+        return describe::all_docs(out, proto);
+    }
     let named: Vec<&Row> = args.from(2).filter_map(table::named).collect();
-    let all = || table::commands().iter().collect();
-    let chosen: Vec<&Row> = if args.len() == 2 { all() } else { named };
-    encode::map(out, proto, chosen.len());
-    chosen.into_iter().for_each(|c| describe::docs(out, proto, c));
+    encode::map(out, proto, named.len());
+    named.into_iter().for_each(|c| describe::docs(out, proto, c));
 }
 
 fn command_info(proto: Proto, args: Args<'_>, out: &mut BytesMut) {
     if args.len() <= 2 {
-        encode::array(out, table::commands().len());
-        return table::commands().iter().for_each(|c| describe::details(out, proto, c));
+        return describe::all_details(out, proto);
     }
     encode::array(out, args.len() - 2);
     for name in args.from(2) {

@@ -154,7 +154,8 @@ fn find<'a>(
         let key = KeyRef::new(db, take_get(&mut rest)?)?;
         let route = view.shard(view.shard_of(key.slot)?)?;
         let is_here = kind != ListenerKind::Cluster || route.leader == Some(view.this);
-        let replica = route.published.as_deref().filter(|replica| is_here && replica.cell().is_open())?;
+        let replica =
+            route.readable().map(|replica| &**replica).filter(|replica| is_here && replica.cell().is_open())?;
         Some(Wanted { key, replica, end: input.len() - rest.len() })
     };
     for place in &mut group {

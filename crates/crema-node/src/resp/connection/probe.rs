@@ -3,10 +3,12 @@
 use super::traffic::{ClientKind, CommandCounts};
 use crate::resp::client::{ClientState, Context, Plan};
 use crate::resp::shared::diagnostics::hot_keys::Sampler;
-use crate::resp::shared::diagnostics::slow_log::{ShortKey, Summary};
+use crate::resp::shared::diagnostics::slow_log::{ShortKey, Summary, Times};
 use crate::resp::shared::{ClientInfo, FrontConfig};
 use crema_core::command::{Cmd, Command, FAST, Format};
 use crema_core::{KeyRef, MonoTime};
+use crema_shard::Token;
+use crema_shard::effect::Work;
 use std::collections::VecDeque;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -17,6 +19,10 @@ pub(crate) struct Probe {
     pub(super) traffic: CommandCounts,
     /// Of the commands that wait for shards, in their order.
     in_flight: VecDeque<Summary>,
+    /// Those of them that a leader has worked on for long, with their positions in their runs.
+    worked: Vec<((Token, usize), Duration)>,
+    /// The last command with a reply.
+    answered: Option<(Token, usize)>,
     /// The first key since MULTI.
     transaction: Option<ShortKey>,
     /// The end of the last measured command that was answered at once.
@@ -70,7 +76,9 @@ impl Probe {
             // A read under a lease waits for nothing, so it is usually not worth reading the clock.
             let (began, now) = (since.max(self.measured_until), (ctx.clock)());
             self.measured_until = now;
-            self.ended(ctx.front, &state.info, row.name, &self.summary(command), began, now);
+            // It may have been held before this attempt.
+            let work = now.since(began.max(ctx.now.mono));
+            self.ended(ctx.front, &state.info, (row.name, &self.summary(command)), (began, now), work);
         }
     }
 
@@ -90,18 +98,36 @@ impl Probe {
         Summary { key, args: command.args.len() as u32 }
     }
 
+    /// A leader reports the time of an open command.
+    #[cold]
+    pub(crate) fn worked(&mut self, front: &FrontConfig, client: &ClientInfo, work: Work) {
+        let command = (work.token, work.command);
+        match self.worked.iter_mut().find(|(known, _)| *known == command) {
+            Some((_, time)) => *time = work.time.max(*time),
+            None => self.worked.push((command, work.time)),
+        }
+        work.has_stopped.inspect(|(shard, ops)| front.diagnostics.long_script.note(*shard, ops, client));
+    }
+
     /// The oldest command that waited for shards has its reply.
     #[inline]
     pub(crate) fn answered(
         &mut self,
         front: &FrontConfig,
         client: &ClientInfo,
-        name: &'static str,
+        (token, name): (Token, &'static str),
         began: MonoTime,
         now: MonoTime,
     ) {
         let summary = self.in_flight.pop_front().unwrap_or_default();
-        self.ended(front, client, name, &summary, began, now);
+        let command = (token, self.answered.filter(|(last, _)| *last == token).map_or(0, |(_, position)| position + 1));
+        self.answered = Some(command);
+        let mut work = Duration::ZERO;
+        if !self.worked.is_empty() {
+            work = self.worked.iter().find(|(known, _)| *known == command).map_or(work, |(_, time)| *time);
+            self.worked.retain(|(known, _)| *known > command);
+        }
+        self.ended(front, client, (name, &summary), (began, now), work);
     }
 
     #[inline]
@@ -109,10 +135,9 @@ impl Probe {
         &mut self,
         front: &FrontConfig,
         client: &ClientInfo,
-        name: &'static str,
-        summary: &Summary,
-        began: MonoTime,
-        now: MonoTime,
+        (name, summary): (&'static str, &Summary),
+        (began, now): (MonoTime, MonoTime),
+        work: Duration,
     ) {
         let (log, nanos) = (&front.diagnostics.slow_log, now.0.saturating_sub(began.0));
         let is_slow = log.is_slow(nanos);
@@ -120,11 +145,12 @@ impl Probe {
             return;
         }
         self.slow += u64::from(is_slow);
-        // Of a pipeline, the first command has delayed the others. They would only push it out of the log.
-        if self.reported_at.replace(now) != Some(now) || log.is_exact() {
-            front.telemetry.record_delay("command", Duration::from_nanos(nanos));
+        let times = Times { all: Duration::from_nanos(nanos), work: work.min(Duration::from_nanos(nanos)) };
+        // The commands of a pipeline have waited together. One entry stands for them.
+        if self.reported_at.replace(now) != Some(now) || log.is_slow_itself(times) {
+            front.telemetry.record_delay("command", times.all);
             if is_slow {
-                log.add(name, *summary, nanos, client);
+                log.add(name, *summary, times, client);
             }
         }
     }

@@ -21,14 +21,24 @@ use std::sync::atomic::Ordering;
 const MESSAGE_BATCH_BYTES: usize = 16 * 1024;
 
 impl Connection {
+    /// Call this before [`Connection::collect`].
+    #[inline]
+    pub(super) fn take_results(&mut self) {
+        self.link.conn.outbox().take(&mut self.results, &mut self.reservations);
+        for work in self.link.conn.outbox().take_work() {
+            self.probe.worked(&self.link.front, &self.link.info, work);
+        }
+    }
+
     pub(super) fn collect(&mut self, view: &RoutingView) {
         let mut results = std::mem::take(&mut self.results);
-        if self.link.conn.outbox().take(&mut results, &mut self.reservations) {
+        if !results.is_empty() {
+            let has_failed = results.iter().any(|(_, result)| !matches!(result, ClientResult::Reply(_)));
             for (token, result) in results.drain(..) {
                 self.complete(token, result);
                 self.complete_refused();
             }
-            self.window.adapt();
+            self.window.adapt(self.link.info.account.take_queue_delay(), has_failed);
             // Otherwise the next replies of a pipeline could prolong the turn for ever.
             self.barrier |= self.reserved.keep_turn(&mut self.reservations);
         }
@@ -229,6 +239,6 @@ impl Connection {
         }
         let began = if self.has_waited(token) { now } else { began };
         self.tally.answered(name, &link.front.stats, now.0.saturating_sub(began.0), error.is_some());
-        self.probe.answered(&link.front, &link.info, name, began, now);
+        self.probe.answered(&link.front, &link.info, (token, name), began, now);
     }
 }

@@ -10,6 +10,7 @@ use crema_shard::client::request::{Load, Sequencer};
 use crema_shard::limits::LOGGED_READ_ROOM;
 use crema_shard::memory::plan::SMALL_CLIENT_BYTES;
 use std::ops::RangeInclusive;
+use std::time::Duration;
 
 pub(crate) const MAX_IN_FLIGHT: usize = 1024;
 /// A single command may exceed it.
@@ -31,10 +32,14 @@ const VALUES: RangeInclusive<usize> = 4..=64;
 /// Before the size of results is known. Doubles with each round of results.
 const FIRST_COMMANDS: usize = 128;
 const MIN_COMMANDS: usize = 4;
+/// While its requests wait longer for their turns, the window shrinks to [`FIRST_COMMANDS`]. The rest waits unread.
+const LONG_QUEUE_DELAY: Duration = Duration::from_millis(500);
 
 pub(super) struct Window {
     most_commands: usize,
     most_values: usize,
+    /// See [`LONG_QUEUE_DELAY`].
+    most_by_delay: usize,
     /// Grows at once, and shrinks slowly.
     recent_result_bytes: usize,
     /// Requests whose replies can hold values and cannot be refused: writes, and reads that follow writes in the log.
@@ -52,6 +57,7 @@ impl Window {
     pub(super) fn new() -> Window {
         Window {
             most_commands: FIRST_COMMANDS,
+            most_by_delay: MAX_IN_FLIGHT,
             most_values: *VALUES.start(),
             recent_result_bytes: FIRST_RESULT_BYTES,
             values: 0,
@@ -95,7 +101,7 @@ impl Window {
         let command_bytes = size_of::<InFlight>() + Sequencer::REQUEST_BYTES;
         let run = sequencer.run().unwrap_or_default();
         let further = self.further_commands + usize::from(run.run_commands);
-        queue.len() + further >= self.most_commands
+        queue.len() + further >= self.most_commands.min(self.most_by_delay)
             || self.values + usize::from(run.run_values) >= self.most_values
             || self.reach + run.reach as usize >= MAX_REACH_BYTES
             || (self.memory_is_short && queue.len() * command_bytes + self.room >= SHORT_QUEUE_BYTES)
@@ -127,8 +133,13 @@ impl Window {
         self.reach -= load.reach as usize;
     }
 
-    /// Call this after each round of results.
-    pub(super) fn adapt(&mut self) {
+    /// Call this after each round of results. After a failure, the unread commands must not wait for further deadlines.
+    pub(super) fn adapt(&mut self, queue_delay: Duration, has_failed: bool) {
+        self.most_by_delay = match queue_delay {
+            _ if has_failed => MAX_IN_FLIGHT,
+            delay if delay >= LONG_QUEUE_DELAY => (self.most_by_delay / 2).max(FIRST_COMMANDS),
+            _ => (self.most_by_delay + FIRST_COMMANDS / 4).min(MAX_IN_FLIGHT),
+        };
         let by_size = MAX_IN_FLIGHT_BYTES / self.recent_result_bytes.max(1);
         self.most_commands = (self.most_commands * 2).min(by_size).clamp(MIN_COMMANDS, MAX_IN_FLIGHT);
         self.most_values = (self.most_values * 2).min(by_size).clamp(1, *VALUES.end());

@@ -86,6 +86,10 @@ pub struct FrontConfig {
     /// As configured. CONFIG SET can override it.
     pub memory: MemoryOptions,
     pub client_memory: Arc<Ledger>,
+    /// For the connections on the core thread.
+    pub(crate) core_share: super::thread_share::ThreadShare,
+    /// One permit for each blocking thread that plans a large command, or begins a large reply.
+    pub(crate) heavy_work: Arc<tokio::sync::Semaphore>,
     pub(crate) eviction_log: LogLimit,
     /// Of the running scripts.
     pub(crate) lua_bytes: Arc<AtomicUsize>,
@@ -139,6 +143,8 @@ impl FrontConfig {
             stats: FrontStats::default(),
             memory: MemoryOptions::default(),
             client_memory: Ledger::new(u64::MAX),
+            core_share: Default::default(),
+            heavy_work: Arc::new(tokio::sync::Semaphore::new(1)),
             eviction_log: LogLimit::default(),
             lua_bytes: Arc::default(),
             threads: 1,

@@ -51,6 +51,8 @@ pub(crate) struct Waits {
     parked: BTreeSet<u64>,
     /// See [`Waits::take_spread`].
     spread: Vec<Spread>,
+    /// The waits whose callers have got an unknown outcome, and whether that set has changed.
+    unknown: (BTreeSet<u64>, bool),
 }
 
 /// A waiting command whose keys are in several shards since a split. No shard has it any more.
@@ -276,6 +278,14 @@ impl Waits {
         std::mem::take(&mut self.spread)
     }
 
+    /// The slots of the commands that have ended as unknown, and that a shard may still know. `None` without a change.
+    #[inline]
+    pub(crate) fn take_unknown_slots(&mut self) -> Option<impl Iterator<Item = Slot>> {
+        let has_changed = std::mem::take(&mut self.unknown.1);
+        let waits = self.unknown.0.iter().filter_map(|number| self.waits.get(number));
+        has_changed.then_some(waits.flat_map(|wait| wait.slots.iter().copied()))
+    }
+
     /// Takes a signal of the caller.
     pub(crate) fn signal(&mut self, caller: RequestId, signal: WaitSignal, now: MonoTime) {
         let Some(&number) = self.by_caller.get(&caller) else { return };
@@ -425,6 +435,7 @@ impl Waits {
     /// The shard may have served the waiter, so the outcome is unknown.
     fn give_up(&mut self, number: u64, now: MonoTime, out: &mut Effects) {
         complete(self.waits[&number].caller, ClientResult::Unknown, out);
+        self.unknown.1 |= self.unknown.0.insert(number);
         self.enter(number, Phase::GivingBack, now);
     }
 
@@ -529,6 +540,7 @@ impl Waits {
     fn finish(&mut self, number: u64, result: Option<ClientResult>, out: &mut Effects) {
         let Some(wait) = self.waits.remove(&number) else { return };
         self.shard(wait.shard).count -= 1;
+        self.unknown.1 |= self.unknown.0.remove(&number);
         if let Some(timeout) = wait.timeout {
             self.timeouts.remove(&(timeout, number));
         }

@@ -1,9 +1,10 @@
 //! The requests of this node to one destination: what to send next, what to repeat, and when each has ended.
 
-use super::congestion::Congestion;
+use super::congestion::{Admitted, Congestion};
 use super::ids::{self, Ids};
-use super::write::{Dropped, Ended, Kind, MOVED, Write, WriteState, result_of};
-use crate::effect::{ClientResult, Destination, Refusal, Requester, ShardResult};
+use super::progress::Progress;
+use super::write::{Dropped, Ended, Kind, MOVED, NextCommand, Write, WriteState, result_of};
+use crate::effect::{ClientResult, Destination, Refusal, Requester, ShardRequest, ShardResult};
 use crate::input::Token;
 use crate::links::link::Room;
 use crate::memory::Reservation;
@@ -19,7 +20,6 @@ use crema_core::{
     KeyRef, MonoTime, Op, OpError, OpsRef, Outcome, Reply, Seq, SessionId, SessionTag, WallTime, encode_ops,
 };
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::num::NonZeroU64;
 use std::time::Duration;
 
 /// The splits of a shard that another one has absorbed. Its flow takes no further request.
@@ -48,7 +48,14 @@ pub(super) struct Flow {
     attempt: u64,
     /// The replica of this node has lacked a reply. So the leader must send those of the writes up to this number.
     whole_replies_until: u64,
-    congestion: Congestion,
+    pub(super) writes: Pace,
+    pub(super) reads: Pace,
+    /// They travel beside the flow.
+    pub(super) long_reads: Progress,
+    /// No copy of a write up to this number can run any more.
+    settled: u64,
+    /// The writes that have just ended as unknown. See [`Write::as_unknown`].
+    pub(super) unknown: Vec<(u64, Bytes)>,
     target: Option<Target>,
     unsent_reads: VecDeque<Read>,
     sent_reads: BTreeMap<u64, Read>,
@@ -69,6 +76,13 @@ pub(super) struct Flow {
     splits: u32,
 }
 
+/// How quickly the shard answers the writes of a flow, or its reads.
+#[derive(Default)]
+pub(super) struct Pace {
+    pub(super) congestion: Congestion,
+    pub(super) progress: Progress,
+}
+
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Session {
     #[default]
@@ -83,6 +97,10 @@ pub(super) struct Read {
     pub(super) token: Token,
     pub(super) ops: Bytes,
     pub(super) deadline: MonoTime,
+    /// As in [`ShardRequest`], like the next field.
+    pub(super) arrived: MonoTime,
+    pub(super) patience: Duration,
+    admitted: Admitted,
     pub(super) room: u32,
     /// For a large reply.
     pub(super) reservation: Option<Reservation>,
@@ -112,19 +130,23 @@ impl Flow {
     // ---- sending -----------------------------------------------------------------------------------------------
 
     #[inline]
-    pub(super) fn push_write(
-        &mut self,
-        id: (Requester, Token),
-        rank: Option<NonZeroU64>,
-        ops: Bytes,
-        since: Option<WallTime>,
-        deadline: MonoTime,
-    ) {
-        self.window.push_back(Write::new(id, rank, ops, since, deadline, self.splits));
+    pub(super) fn push_write(&mut self, request: ShardRequest, units: u32, now: MonoTime, since: Option<WallTime>) {
+        let admitted = self.writes.congestion.admit(units, now);
+        self.window.push_back(Write::new(request, admitted, since, self.splits));
     }
 
     #[inline]
-    pub(super) fn push_read(&mut self, read: Read) {
+    pub(super) fn push_read(
+        &mut self,
+        request: ShardRequest,
+        units: u32,
+        now: MonoTime,
+        reservation: Option<Reservation>,
+    ) {
+        let ShardRequest { requester, token, ops, deadline, arrived, patience, room, .. } = request;
+        let room = reservation.as_ref().map_or(room, |reservation| reservation.bytes() as u32);
+        let admitted = self.reads.congestion.admit(units, now);
+        let read = Read { requester, token, ops, deadline, arrived, patience, admitted, room, reservation };
         self.unsent_reads.push_back(read);
     }
 
@@ -185,7 +207,7 @@ impl Flow {
         };
         debug_assert!(self.sent <= self.ever_sent && self.ever_sent <= self.window.len());
         let low = Seq(self.low());
-        let mut allowed = self.congestion.room(|| self.sent_bytes());
+        let mut allowed = self.writes.congestion.room(|| self.sent_bytes());
         while self.sent < self.window.len().min(SESSION_WINDOW) && allowed > 0 {
             if !room.has(self.window[self.sent].ops.len()) {
                 return true;
@@ -245,6 +267,7 @@ impl Flow {
             self.rewind();
             return self.back_off(now);
         };
+        self.writes.congestion.note_round_trip(now.since(self.quiet_since));
         (self.session, self.sent, self.ever_sent, self.backoff) =
             (Session::Open(SessionId(session as u64)), 0, 0, None);
         Event::Nothing
@@ -265,12 +288,18 @@ impl Flow {
             }
         };
         self.backoff = None;
-        self.sent_reads.remove(&id).map_or(Event::Nothing, |Read { requester, token, room, reservation, .. }| {
-            Event::Ended(Ended(
-                ShardResult { requester, token, result: result_of(reply), reservation },
-                Kind::Read { room },
-            ))
-        })
+        let Some(Read { requester, token, room, reservation, admitted, .. }) = self.sent_reads.remove(&id) else {
+            return Event::Nothing;
+        };
+        // A leader answers long polls also while its other reads wait.
+        if admitted.units > 0 {
+            self.reads.congestion.answered(admitted, now);
+            self.reads.progress.note(now);
+        }
+        Event::Ended(Ended(
+            ShardResult { requester, token, result: result_of(reply), reservation },
+            Kind::Read { room },
+        ))
     }
 
     /// Whether an earlier read of the same requester has no answer. A leader answers in order, so a message was lost.
@@ -292,7 +321,9 @@ impl Flow {
         let later = Vec::from_iter(self.sent_reads.range(id..).filter(|(_, read)| is_own(read)).map(|(id, _)| *id));
         let (own, others): (VecDeque<_>, _) = std::mem::take(&mut self.unsent_reads).into_iter().partition(is_own);
         self.unsent_reads = others;
-        later.iter().filter_map(|id| self.sent_reads.remove(id)).chain(own).collect()
+        let taken = Vec::from_iter(later.iter().filter_map(|id| self.sent_reads.remove(id)).chain(own));
+        taken.iter().for_each(|read| self.reads.congestion.release(read.admitted));
+        taken
     }
 
     #[inline]
@@ -301,10 +332,20 @@ impl Flow {
         match answer {
             Answer::Outcome(Outcome::Reply(reply)) => {
                 (self.backoff, self.unconfirmed_bytes) = (None, self.unconfirmed_bytes + reply.size());
-                self.finish_write(position, Some(reply))
+                self.finish_write(position, Some(reply), now)
             }
             // The answer of an earlier copy is lost.
-            Answer::Outcome(Outcome::Unknown) => self.finish_write(position, None),
+            Answer::Outcome(Outcome::Unknown) => self.finish_write(position, None, now),
+            // The leader works through the writes of other gateways, which are before ours.
+            Answer::Working => {
+                if position.is_none_or(|position| position == 0) {
+                    self.writes.progress.note(now);
+                }
+                if position == Some(0) {
+                    self.quiet_since = now;
+                }
+                Event::Nothing
+            }
             // Our replica lacks the reply. Ask the leader for all of it.
             Answer::Kept(_) if position.is_some_and(|at| self.window[at].seq > self.whole_replies_until) => {
                 self.whole_replies_until = self.numbered;
@@ -316,7 +357,7 @@ impl Flow {
             Answer::Outcome(Outcome::NoSession) => Event::WritesEnded(self.lose_session()),
             // The leader may be full because it waits for this node's tracker. So the answers to reads must still count.
             Answer::Busy => {
-                self.congestion.refused(self.sent_bytes());
+                self.writes.congestion.refused(self.sent_bytes());
                 self.rewind_writes();
                 self.back_off(now)
             }
@@ -325,8 +366,8 @@ impl Flow {
             | Answer::Lost
             | Answer::Larger(_)
             | Answer::Long
-            | Answer::Working
             | Answer::NeedsLog
+            | Answer::Worked { .. }
             | Answer::Txn(_) => {
                 self.rewind();
                 self.back_off(now)
@@ -351,14 +392,23 @@ impl Flow {
 
     /// `reply` is `None` if it is lost.
     #[inline]
-    fn finish_write(&mut self, position: Option<usize>, reply: Option<Reply>) -> Event {
+    fn finish_write(&mut self, position: Option<usize>, reply: Option<Reply>, now: MonoTime) -> Event {
         let Some(write) = position.and_then(|position| self.window.get_mut(position)) else { return Event::Nothing };
-        self.congestion.finished(write.ops.len());
+        self.writes.congestion.finished(write.ops.len());
+        match &reply {
+            // It has not entered the log.
+            Some(Reply::Error(OpError::WrongSlot { .. })) => {}
+            Some(_) => {
+                self.settled = self.settled.max(write.seq);
+                self.writes.progress.note(now);
+            }
+            None => self.unknown.extend(write.as_unknown()),
+        }
         let mut ended = Vec::with_capacity(write.requesters().count());
         match reply.map(|reply| write.take_reply(reply, &mut ended)) {
             // The later writes have found a gap.
             Some(true) => self.rewind_writes(),
-            Some(false) => {}
+            Some(false) => self.writes.congestion.answered(std::mem::take(&mut write.admitted), now),
             None => write.take_lost_reply(&mut ended),
         }
         self.settle();
@@ -367,7 +417,8 @@ impl Flow {
 
     #[inline]
     fn settle(&mut self) {
-        while self.window.front().is_some_and(|write| write.state != WriteState::Waiting) {
+        while let Some(write) = self.window.front().filter(|write| write.state != WriteState::Waiting) {
+            self.writes.congestion.release(write.admitted);
             self.window.pop_front();
             self.postponed = Duration::ZERO;
             self.sent = self.sent.saturating_sub(1);
@@ -385,6 +436,9 @@ impl Flow {
         let repeats = (is_elsewhere || is_later) && self.has_sent();
         if repeats {
             self.rewind();
+        }
+        if is_elsewhere {
+            [&mut self.writes, &mut self.reads].into_iter().for_each(|pace| pace.congestion.forget_leader());
         }
         (self.retry_at, self.backoff) = (None, None);
         Some(repeats)
@@ -465,6 +519,7 @@ impl Flow {
         if self.postponed >= MAX_POSTPONED {
             return false;
         }
+        [&mut self.writes, &mut self.reads].into_iter().for_each(|pace| pace.progress.pause(now));
         for write in &mut self.window {
             write.requesters().skip(1).for_each(|requester| postpone(requester, &mut { write.deadline }));
             postpone(write.requester(), &mut write.deadline);
@@ -477,6 +532,27 @@ impl Flow {
         let awaits_large = self.sent_reads.values().any(|read| read.room as usize > PLAIN_REPLY_BYTES);
         self.reads_quiet_since = self.reads_quiet_since.after(if awaits_large { tick } else { tick * 3 / 4 }).min(now);
         true
+    }
+
+    /// Moves the deadlines as far as the shard has made progress, and shows them. Call this with each tick.
+    pub(super) fn renew(&mut self, now: MonoTime, show: &mut impl FnMut(Requester, MonoTime)) {
+        for write in self.window.iter_mut().filter(|write| write.state == WriteState::Waiting) {
+            if self.writes.progress.renew_if_due(&mut write.deadline, write.patience, now) {
+                write.requesters().for_each(|requester| show(requester, write.deadline));
+            }
+        }
+        for read in self.unsent_reads.iter_mut().chain(self.sent_reads.values_mut()) {
+            if read.admitted.units > 0 && self.reads.progress.renew_if_due(&mut read.deadline, read.patience, now) {
+                show(read.requester, read.deadline);
+            }
+        }
+    }
+
+    /// Call this after requests have left without an answer.
+    fn recount(&mut self) {
+        self.writes.congestion.recount(self.window.iter().map(|write| write.admitted));
+        let reads = self.unsent_reads.iter().chain(self.sent_reads.values());
+        self.reads.congestion.recount(reads.map(|read| read.admitted));
     }
 
     // ---- ends without an answer ----------------------------------------------------------------------------------
@@ -496,6 +572,7 @@ impl Flow {
             let (is_late, is_sent) =
                 (write.state == WriteState::Waiting && write.deadline <= now, position <= self.ever_sent);
             if is_late {
+                self.unknown.extend(is_sent.then(|| write.as_unknown()).flatten());
                 write.abandon(if is_sent { ClientResult::Unknown } else { refusal.clone() }, &mut ended);
             }
             is_sent || !is_late
@@ -507,6 +584,7 @@ impl Flow {
         };
         self.sent_reads.retain(|_, read| stays(read));
         self.unsent_reads.retain(|read| stays(read));
+        self.recount();
         ended
     }
 
@@ -530,7 +608,9 @@ impl Flow {
         let (refusal, mut writes) = (ClientResult::NotApplied(refusal), Vec::new());
         self.window.drain(self.ever_sent..).for_each(|mut write| write.abandon(refusal.clone(), &mut writes));
         let reads = std::mem::take(&mut self.sent_reads).into_values().chain(self.unsent_reads.drain(..));
-        writes.into_iter().chain(reads.map(|read| read.fail(refusal.clone()))).collect()
+        writes.extend(reads.map(|read| read.fail(refusal.clone())));
+        self.recount();
+        writes
     }
 
     /// Ends the writes that were never sent, and depend on that one.
@@ -540,6 +620,7 @@ impl Flow {
             write.abandon(ClientResult::NotApplied(Refusal::AfterFailure), &mut ended);
         }
         self.window.extend(unsent.into_iter().filter(|write| write.state == WriteState::Waiting));
+        self.recount();
         ended
     }
 
@@ -563,6 +644,8 @@ impl Flow {
         // Numbers are never reused, not even in another session: a late answer must not match a new write. A session
         // may start with any number.
         (self.session, self.attempt, self.sent, self.ever_sent) = (Session::None, self.attempt + 1, 0, 0);
+        self.settled = self.numbered;
+        self.recount();
         lost
     }
 
@@ -582,6 +665,7 @@ impl Flow {
         self.window.extend(chunks);
         let mut moved = Vec::from_iter(self.unsent_reads.drain(..).map(|read| read.fail(MOVED)));
         writes.into_iter().for_each(|mut write| write.abandon(MOVED, &mut moved));
+        self.recount();
         Some(moved)
     }
 
@@ -605,6 +689,7 @@ impl Flow {
         let reads =
             Vec::from_iter(self.sent_reads.iter().filter(|(_, read)| read.requester == gone).map(|(id, _)| *id));
         reads.iter().for_each(|id| _ = self.sent_reads.remove(id));
+        self.recount();
         (before - self.len(), reads)
     }
 
@@ -623,6 +708,23 @@ impl Flow {
     #[inline]
     pub(super) fn is_idle(&self) -> bool {
         self.window.is_empty() && self.unsent_reads.is_empty() && self.sent_reads.is_empty()
+    }
+
+    /// Whether no copy of a write up to this number can run any more. An absorbed shard executes nothing.
+    pub(super) fn has_settled(&self, last: u64) -> bool {
+        last <= self.settled || self.splits == ENDED
+    }
+
+    /// The first and the last number of each series of writes that it will not send again.
+    pub(super) fn ended_numbers(&self) -> Vec<(u64, u64)> {
+        let mut all = vec![(0, self.low())];
+        for write in self.window.range(..self.ever_sent).filter(|write| write.state != WriteState::Waiting) {
+            match all.last_mut().filter(|(_, last)| *last + 1 == write.seq) {
+                Some((_, last)) => *last = write.last_number(),
+                None => all.push((write.seq, write.last_number())),
+            }
+        }
+        all
     }
 
     /// Whether it waits for an answer.
@@ -644,6 +746,11 @@ impl Flow {
     }
 
     /// Of a sent write without a result.
+    pub(super) fn next_command(&self, id: u64) -> Option<NextCommand<'_>> {
+        self.window.get(self.position(id)?).filter(|write| write.state == WriteState::Waiting).map(Write::next_command)
+    }
+
+    /// The same.
     pub(super) fn tag_of(&self, id: u64) -> Option<SessionTag> {
         let Session::Open(session) = self.session else { return None };
         let write = self.window.get(self.position(id)?).filter(|write| write.state == WriteState::Waiting)?;

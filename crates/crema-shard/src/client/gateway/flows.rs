@@ -1,17 +1,19 @@
 //! One [`Flow`] for each destination, and which of them have something to do. They know nothing of the lanes.
 
-use super::flow::{ENDED, Event, Flow, Read, empty_write};
+use super::flow::{ENDED, Event, Flow, Pace, empty_write};
 use super::ids::{self, Ids};
-use super::write::{Dropped, Ended};
-use crate::effect::{Destination, Refusal, Requester};
+use super::progress::Progress;
+use super::turns::WindowId;
+use super::write::{Dropped, Ended, NextCommand};
+use crate::effect::{Destination, Refusal, Requester, ShardRequest};
 use crate::input::Token;
 use crate::links::link::Room;
+use crate::memory::Reservation;
 use crate::message::{Answer, CANCELLED_AT_ONCE, Request, RequestBody};
 use crate::tracker::Target;
 use bytes::Bytes;
 use crema_core::{MonoTime, NodeId, Seq, SessionId, SessionTag, ShardId, WallTime};
 use std::collections::{BTreeMap, BTreeSet};
-use std::num::NonZeroU64;
 use std::time::Duration;
 
 #[derive(Default)]
@@ -33,6 +35,8 @@ pub(super) struct Flows {
     may_replace: bool,
     /// For new writes. `None` while leaders would not understand it.
     pub(super) wall_time: Option<WallTime>,
+    /// Of the gateway's latest input.
+    pub(super) now: MonoTime,
 }
 
 /// For each shard: its own requests, and those that it coordinates.
@@ -61,28 +65,45 @@ impl Flows {
     }
 
     #[inline]
-    pub(super) fn push_write(
-        &mut self,
-        to: Destination,
-        id: (Requester, Token),
-        rank: Option<NonZeroU64>,
-        ops: Bytes,
-        deadline: MonoTime,
-    ) {
+    pub(super) fn push_write(&mut self, request: ShardRequest, units: u32) {
+        let to = request.to;
         if let Some(flow) = self.all.get_mut(to) {
-            flow.push_write(id, rank, ops, self.wall_time, deadline);
+            flow.push_write(request, units, self.now, self.wall_time);
+        }
+        self.pending.insert(to);
+        self.active.insert(to);
+    }
+
+    /// A write of the gateway itself.
+    pub(super) fn push_own_write(&mut self, to: Destination, id: (Requester, Token), ops: Bytes, deadline: MonoTime) {
+        self.push_write(
+            ShardRequest { patience: deadline.since(self.now), ..ShardRequest::write(id, to, ops, deadline) },
+            0,
+        );
+    }
+
+    #[inline]
+    pub(super) fn push_read(&mut self, request: ShardRequest, units: u32, reservation: Option<Reservation>) {
+        let to = request.to;
+        if let Some(flow) = self.all.get_mut(to) {
+            flow.push_read(request, units, self.now, reservation);
         }
         self.pending.insert(to);
         self.active.insert(to);
     }
 
     #[inline]
-    pub(super) fn push_read(&mut self, to: Destination, read: Read) {
-        if let Some(flow) = self.all.get_mut(to) {
-            flow.push_read(read);
-        }
-        self.pending.insert(to);
-        self.active.insert(to);
+    fn pace(&self, window: WindowId) -> Option<&Pace> {
+        self.all.get(window.to).map(|flow| if window.is_for_writes { &flow.writes } else { &flow.reads })
+    }
+
+    #[inline]
+    pub(super) fn is_full(&self, window: WindowId) -> bool {
+        self.pace(window).is_some_and(|pace| pace.congestion.is_full())
+    }
+
+    pub(super) fn progress(&self, window: WindowId) -> Progress {
+        self.pace(window).map(|pace| pace.progress).unwrap_or_default()
     }
 
     /// Returns the requests to send now, within `rooms`, which it reduces.
@@ -127,6 +148,10 @@ impl Flows {
         self.all.get(to)?.tag_of(id)
     }
 
+    pub(super) fn next_command(&self, to: Destination, id: u64) -> Option<NextCommand<'_>> {
+        self.all.get(to)?.next_command(id)
+    }
+
     pub(super) fn waiting_write(&self, to: Destination, id: u64) -> Option<(Requester, &Bytes)> {
         self.all.get(to)?.waiting_write(id)
     }
@@ -135,6 +160,15 @@ impl Flows {
 
     pub(super) fn long_read_id(&mut self) -> u64 {
         self.ids.long_read()
+    }
+
+    pub(super) fn long_progress(&self, to: Destination) -> Progress {
+        self.all.get(to).map(|flow| flow.long_reads).unwrap_or_default()
+    }
+
+    /// A long read has its reply.
+    pub(super) fn note_long_progress(&mut self, to: Destination, now: MonoTime) {
+        self.all.get_mut(to).into_iter().for_each(|flow| flow.long_reads.note(now));
     }
 
     pub(super) fn count_retry(&mut self) {
@@ -159,11 +193,32 @@ impl Flows {
     // ---- ends without an answer ----------------------------------------------------------------------------------
 
     pub(super) fn expire(&mut self, to: Destination, now: MonoTime) -> Vec<Ended> {
-        let (receiver, Some(flow)) = (to.receiver(), self.all.get_mut(to)) else { return Vec::new() };
+        let (refusal, Some(flow)) = (self.refusal_at_deadline(to), self.all.get_mut(to)) else { return Vec::new() };
         if to.shard().is_none() {
             flow.expire_dependent_writes(now);
         }
-        flow.expire(if flow.target().is_some() { Refusal::Busy(receiver) } else { Refusal::NoLeader(receiver) }, now)
+        flow.expire(refusal, now)
+    }
+
+    /// For a request that was certainly not executed.
+    pub(super) fn refusal_at_deadline(&self, to: Destination) -> Refusal {
+        if self.target(to).is_some() { Refusal::Busy(to.receiver()) } else { Refusal::NoLeader(to.receiver()) }
+    }
+
+    /// The last number and the operations of each write that has ended as unknown since the last call.
+    #[inline]
+    pub(super) fn take_unknown(&mut self, to: Destination) -> Vec<(u64, Bytes)> {
+        self.all.get_mut(to).map(|flow| std::mem::take(&mut flow.unknown)).unwrap_or_default()
+    }
+
+    /// See [`Flow::has_settled`].
+    pub(super) fn has_settled(&self, to: Destination, last: u64) -> bool {
+        self.all.get(to).is_none_or(|flow| flow.has_settled(last))
+    }
+
+    /// See [`Flow::ended_numbers`].
+    pub(super) fn ended_numbers(&self, to: Destination) -> Vec<(u64, u64)> {
+        self.all.get(to).map(Flow::ended_numbers).unwrap_or_default()
     }
 
     pub(super) fn refuse_unsent(&mut self, to: Destination, refusal: Refusal) -> Vec<Ended> {
@@ -272,7 +327,7 @@ impl Flows {
     pub(super) fn repeat_stalled(&mut self, to: Destination, is_busy: impl Fn(NodeId) -> bool, now: MonoTime) {
         let Some(flow) = self.all.get_mut(to) else { return };
         self.retries += u64::from(flow.repeat_if_stalled(|target| is_busy(target.node), now));
-        // Held requests wait for an unfinished one, so an idle flow has none.
+        // The lanes end the requests that they hold for an idle flow.
         _ = if flow.is_idle() { self.active.remove(&to) } else { self.pending.insert(to) };
     }
 
@@ -287,6 +342,13 @@ impl Flows {
         let mut delayed = BTreeSet::from_iter(shards.iter().flat_map(|shard| Flows::to(*shard)));
         delayed.retain(|to| self.all.get_mut(*to).is_some_and(|flow| flow.postpone(tick, now, postpone)));
         delayed
+    }
+
+    /// See [`Flow::renew`].
+    pub(super) fn renew(&mut self, now: MonoTime, show: &mut impl FnMut(Requester, MonoTime)) {
+        for to in &self.active {
+            self.all.get_mut(*to).into_iter().for_each(|flow| flow.renew(now, show));
+        }
     }
 
     pub(super) fn next_due(&self) -> Option<MonoTime> {

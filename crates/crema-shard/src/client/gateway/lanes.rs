@@ -1,8 +1,11 @@
 //! A *lane* keeps the requests of one requester to one destination in order. It holds a request back until its flow may
-//! have it: behind earlier reads, behind a reply that waits for memory, or behind a long read or an upload.
+//! have it: behind earlier reads, behind a reply that waits for memory, behind a long read or an upload, or until it is
+//! admitted.
 
+mod admission;
 mod long;
 
+use super::congestion::units_of;
 use super::flow::{Read, STALL};
 use super::flows::Flows;
 use super::long_reads::LongRead;
@@ -10,10 +13,11 @@ use super::reply_memory::Need;
 use super::uploads::{Upload, Uploads};
 use super::write::{Ended, Kind, MOVED};
 use crate::effect::{ClientResult, Destination, Refusal, Requester, ShardRequest, ShardResult};
-use crate::input::{ConnId, ReadLevel, Token};
+use crate::input::{ConnId, Token};
 use crate::limits::LOGGED_READ_ROOM;
 use crate::links::link::SMALL_BYTES;
 use crate::memory::{Account, Reservation};
+use admission::{Admission, Obstacle};
 use bytes::Bytes;
 use crema_core::mutant::{Mutant, planted};
 use crema_core::{IdMap, MonoTime, Reply};
@@ -38,6 +42,7 @@ pub(super) struct Lanes {
     long: BTreeSet<LaneId>,
     accounts: IdMap<ConnId, Arc<Account>>,
     uploads: Uploads,
+    pub(super) admission: Admission,
     /// The lowest rank of the dropped writes of each lane, until [`Lanes::break_chains`].
     broken: BTreeMap<LaneId, NonZeroU64>,
     /// See [`super::Gateway::next_dropped`].
@@ -56,6 +61,8 @@ struct Lane {
     waited: Duration,
     /// What the first held request does meanwhile.
     long: Option<Box<Long>>,
+    /// What keeps it from its flow, apart from its lane.
+    obstacle: Option<Obstacle>,
 }
 
 /// The requests of a lane that its flow has.
@@ -107,17 +114,21 @@ impl InFlow {
         }
     }
 
-    /// Gives the flow a request. A read after writes of its lane is sent like a write.
+    /// A read after writes of its lane is sent like a write.
     #[inline]
-    fn admit(&mut self, flows: &mut Flows, request: ShardRequest, reservation: Option<Reservation>) {
-        let ShardRequest { requester, token, to, write, ops, room, deadline, rank, .. } = request;
-        if write || self.writes > 0 {
+    fn logs(self, next: &ShardRequest) -> bool {
+        next.write || self.writes > 0
+    }
+
+    /// Gives the flow a request with so many units of its window.
+    #[inline]
+    fn admit(&mut self, flows: &mut Flows, request: ShardRequest, units: u32, reservation: Option<Reservation>) {
+        if self.logs(&request) {
             self.writes += 1;
-            flows.push_write(to, (requester, token), rank, ops, deadline);
+            flows.push_write(request, units);
         } else {
-            (self.reads, self.large_reads) = (self.reads + 1, self.large_reads + usize::from(is_large(room)));
-            let room = reservation.as_ref().map_or(room, |reservation| reservation.bytes() as u32);
-            flows.push_read(to, Read { requester, token, ops, deadline, room, reservation });
+            (self.reads, self.large_reads) = (self.reads + 1, self.large_reads + usize::from(is_large(request.room)));
+            flows.push_read(request, units, reservation);
         }
     }
 
@@ -147,24 +158,43 @@ impl Lanes {
             if is_large {
                 self.release_held(flows, id);
             }
-        } else {
-            lane.open.admit(flows, request, None);
+            return;
+        }
+        let units = units_of(&request);
+        match self.admission.obstacle(flows, (&request, units), lane.open, (true, false)).filter(|_| !overtakes) {
+            None => lane.open.admit(flows, request, units, None),
+            obstacle => {
+                flows.activate(request.to);
+                lane.obstacle = obstacle;
+                lane.held.push_back(request);
+            }
         }
     }
 
     /// Removes the lane if it has no request.
     #[inline]
     fn release_held(&mut self, flows: &mut Flows, id: LaneId) {
+        self.release(flows, id, false);
+    }
+
+    /// If it `has_turn`, its first held request passes the lanes that wait for the window.
+    #[inline]
+    fn release(&mut self, flows: &mut Flows, id: LaneId, mut has_turn: bool) {
         let Some(lane) = self.all.get_mut(&id).filter(|lane| lane.needs.is_none() && lane.long.is_none()) else {
             return;
         };
-        while let Some(next) = lane.held.front().filter(|next| !lane.open.delays(next)) {
+        while let Some(next) = lane.held.front().filter(|next| lane.obstacle.is_none() && !lane.open.delays(next)) {
+            let (units, place) = (units_of(next), (lane.held.len() == 1, std::mem::take(&mut has_turn)));
+            lane.obstacle = self.admission.obstacle(flows, (next, units), lane.open, place);
+            if lane.obstacle.is_some() {
+                break;
+            }
             if self.uploads.is_for(next) {
                 lane.long = Some(Box::new(Long::Upload(self.uploads.begin(next))));
                 self.long.insert(id);
                 break;
             }
-            lane.held.pop_front().into_iter().for_each(|next| lane.open.admit(flows, next, None));
+            lane.held.pop_front().into_iter().for_each(|next| lane.open.admit(flows, next, units, None));
         }
         if lane.open.writes == 0 && lane.open.reads == 0 && lane.held.is_empty() {
             self.all.remove(&id);
@@ -174,7 +204,7 @@ impl Lanes {
     /// Sends a write that has no lane, and whose result is not needed.
     pub(super) fn send_cleanup(&mut self, flows: &mut Flows, to: Destination, ops: Bytes, now: MonoTime) {
         self.in_flight += 1;
-        flows.push_write(to, (Requester::Cleanup, Token(0)), None, ops, now.after(4 * STALL));
+        flows.push_own_write(to, (Requester::Cleanup, Token(0)), ops, now.after(4 * STALL));
     }
 
     /// Call this before the flows send.
@@ -183,6 +213,7 @@ impl Lanes {
         if !self.waiting_for_memory.is_empty() {
             std::mem::take(&mut self.waiting_for_memory).into_iter().for_each(|id| self.reserve_reply(flows, id, done));
         }
+        self.admit_waiting(flows, flows.now);
     }
 
     // ---- results -------------------------------------------------------------------------------------------------
@@ -200,6 +231,7 @@ impl Lanes {
         self.in_flight -= 1;
         match requester {
             Requester::Chunks => self.chunk_ended(to.receiver(), &result),
+            Requester::Fences => self.admission.unsettled.take_result(to, &result.result),
             _ => self.uploads.end_requests(|id| id == result.id()),
         }
         let lane = self.all.get_mut(&(requester, to));
@@ -239,6 +271,7 @@ impl Lanes {
         let Some((first, lane)) = self.all.get_mut(&id).and_then(|lane| Some((lane.held.pop_front()?, lane))) else {
             return;
         };
+        lane.obstacle = None;
         if reservation.is_some() {
             lane.waited = Duration::ZERO;
         }
@@ -270,6 +303,7 @@ impl Lanes {
             let depends = |request: &ShardRequest| request.rank > Some(rank);
             if self.all.get(&id).is_some_and(|lane| lane.held.front().is_some_and(depends)) {
                 self.drop_long(flows, id);
+                self.all.entry(id).and_modify(|lane| lane.obstacle = None);
             }
             let mut refused = VecDeque::new();
             if let Some(lane) = self.all.get_mut(&id) {
@@ -302,7 +336,7 @@ impl Lanes {
         for id in &ids {
             self.drop_long(flows, *id);
             let Some(lane) = self.all.get_mut(id) else { continue };
-            (lane.needs, self.in_flight) = (None, self.in_flight - lane.held.len());
+            (lane.needs, lane.obstacle, self.in_flight) = (None, None, self.in_flight - lane.held.len());
             done.extend(lane.held.drain(..).map(|request| ShardResult::new(request.id(), MOVED)));
         }
         self.complete_all(flows, to, unsent, done);
@@ -351,22 +385,15 @@ impl Lanes {
             return None;
         };
         // A later read of the lane may be long. It is not sent before this one is answered, and begins again.
-        lane.long = None;
-        for Read { requester, token, ops, deadline, room, reservation } in reads.into_iter().rev() {
+        (lane.long, lane.obstacle) = (None, None);
+        for Read { requester, token, ops, deadline, arrived, patience, room, reservation, .. } in
+            reads.into_iter().rev()
+        {
             lane.open.end_read(room);
             // Its reservation ends here, and with it the room.
-            let (room, level) = (if reservation.is_some() { 0 } else { room }, ReadLevel::Linearizable);
-            lane.held.push_front(ShardRequest {
-                requester,
-                token,
-                to,
-                write: false,
-                level,
-                ops,
-                room,
-                deadline,
-                rank: None,
-            });
+            let room = if reservation.is_some() { 0 } else { room };
+            let request = ShardRequest::write((requester, token), to, ops, deadline);
+            lane.held.push_front(ShardRequest { write: false, room, arrived, patience, ..request });
         }
         Some((id, lane))
     }
@@ -392,10 +419,14 @@ impl Lanes {
         };
         (lane.needs, lane.waited) = (None, Duration::ZERO);
         // The next replies probably have the same size. Reserves memory for them within a fair share.
+        let mut is_first = true;
         while lane.held.front().is_some_and(|next| !next.write)
+            // Only the first one has been admitted for certain.
+            && (std::mem::take(&mut is_first) || self.admission.unsettled.is_empty())
             && let Some(read) = lane.held.pop_front()
         {
-            lane.open.admit(flows, ShardRequest { room: needs, ..read }, reservation.take());
+            let units = units_of(&read);
+            lane.open.admit(flows, ShardRequest { room: needs, ..read }, units, reservation.take());
             reservation = account.as_ref().and_then(|account| account.reserve_share(needs.into()));
             if reservation.is_none() {
                 break;
@@ -421,6 +452,7 @@ impl Lanes {
                 self.end_long(flows, id, busy(flows, id), done);
             }
         }
+        self.expire_waiting(flows, now, done);
     }
 
     pub(super) fn lacks_memory(&self) -> bool {
@@ -437,7 +469,8 @@ impl Lanes {
         postpone: &mut impl FnMut(Requester, &mut MonoTime),
     ) {
         for ((requester, to), lane) in &mut self.all {
-            if lane.tick(tick, now) || delayed.contains(to) {
+            let is_blocked = matches!(lane.obstacle, Some(Obstacle::UnknownWrite(at)) if delayed.contains(&at.into()));
+            if lane.tick(tick, now) || delayed.contains(to) || is_blocked {
                 lane.held.iter_mut().for_each(|request| postpone(*requester, &mut request.deadline));
             }
         }

@@ -13,6 +13,11 @@
 //! **Drops.** When a write fails without being executed, the later writes of its lane are refused. In a session, refusals
 //! take the place of those that were sent.
 //!
+//! **Overload.** A flow admits only what its shard finishes within a short delay. The other requests wait in their lanes,
+//! which take turns. Deadlines move while the shard makes progress.
+//!
+//! **Unknown writes.** Requests for their keys wait in their lanes, until such a write has run or never can.
+//!
 //! **Memory.** A read limits the bytes of its answer (`room`). For a larger reply the leader returns only the size.
 //! Then the read, and everything after it in its lane, waits until the client's account has room. A flow sends
 //! only what the link to the leader has room for.
@@ -26,22 +31,25 @@ mod huge_uploads;
 mod ids;
 mod lanes;
 mod long_reads;
+mod progress;
 mod reply_memory;
+mod turns;
+mod unsettled;
 mod uploads;
 mod write;
 
 pub(crate) use flow::{ENDED, empty_write};
-pub(crate) use ids::{is_same_request, is_short_read, takes_kept_reply};
 pub(crate) use write::result_of;
 
-use crate::effect::{ClientResult, Destination, Refusal, Requester, ShardRequest, ShardResult};
+use crate::effect::{ClientResult, Destination, Refusal, Requester, ShardRequest, ShardResult, Work};
 use crate::input::{ConnId, Token};
 use crate::links::link::Room;
 use crate::memory::Account;
 use crate::message::{Answer, Request};
+use crate::slot_map::SlotMap;
 use crate::tracker::Target;
 use bytes::Bytes;
-use crema_core::{Incarnation, MonoTime, NodeId, Seq, SessionId, SessionTag, ShardId, Term, WallTime};
+use crema_core::{Incarnation, MonoTime, NodeId, Seq, SessionId, SessionTag, ShardId, Slot, SlotRange, Term, WallTime};
 use flow::Event;
 use flows::Flows;
 pub(crate) use huge_uploads::{KnownUploads, is_huge};
@@ -65,14 +73,15 @@ pub(crate) struct Gateway {
 impl Gateway {
     // ---- requests ----------------------------------------------------------------------------------------------
 
-    /// Its next writes carry this time to their leaders.
+    /// Call this before it gets requests. Its next writes carry the `wall` time to their leaders.
     #[inline]
-    pub(crate) fn set_wall_time(&mut self, now: WallTime) {
-        self.flows.wall_time = Some(now);
+    pub(crate) fn set_time(&mut self, now: MonoTime, wall: Option<WallTime>) {
+        (self.flows.now, self.flows.wall_time) = (now, wall);
     }
 
     /// Takes a request. Refuses it if the shard does not exist, or has ended.
-    pub(crate) fn submit(&mut self, request: ShardRequest, done: &mut Vec<ShardResult>) {
+    pub(crate) fn submit(&mut self, mut request: ShardRequest, done: &mut Vec<ShardResult>) {
+        (request.arrived, request.patience) = (self.flows.now, request.deadline.since(self.flows.now));
         match self.flows.takes_requests(request.to) {
             true => self.lanes.submit(&mut self.flows, request),
             false => done.push(ShardResult::new(request.id(), ClientResult::NotApplied(Refusal::WrongShard))),
@@ -87,6 +96,7 @@ impl Gateway {
         send: &mut Vec<(NodeId, Request)>,
         done: &mut Vec<ShardResult>,
     ) {
+        self.flows.now = now;
         self.lanes.poll_long(&mut self.flows, now, send, done);
         self.flows.send_cancellations(send);
         self.lanes.poll(&mut self.flows, done);
@@ -104,6 +114,7 @@ impl Gateway {
         done: &mut Vec<ShardResult>,
     ) -> Option<(Option<NodeId>, Term)> {
         let ((to, id), Gateway { lanes, flows, .. }) = (ids::destination_of(shard, id), self);
+        flows.now = now;
         let hint = if let Answer::NotLeader { leader, term } = &answer { Some((*leader, *term)) } else { None };
         if ids::is_long_read(id) {
             lanes.take_long_answer(flows, id, answer, now, done);
@@ -112,12 +123,32 @@ impl Gateway {
         match flows.answer(to, id, answer, now)? {
             Event::Nothing | Event::Repeats => {}
             Event::Ended(ended) => lanes.complete(flows, to, ended, done),
-            Event::WritesEnded(all) => lanes.complete_all(flows, to, all, done),
+            Event::WritesEnded(all) => {
+                lanes.note_unknown(flows, to);
+                lanes.complete_all(flows, to, all, done);
+            }
             Event::Larger(reads, bytes) => lanes.wait_for_memory(to, reads, bytes),
             Event::Long(reads) => lanes.begin_long_read(flows, to, reads),
         }
         lanes.break_chains(flows, done);
         hint
+    }
+
+    /// For [`Answer::Worked`]: the client of the request with this id, and its command that is next.
+    pub(crate) fn work_of(
+        &self,
+        shard: ShardId,
+        id: u64,
+        time: Duration,
+        stops_writes: bool,
+    ) -> Option<(ConnId, Work)> {
+        let (to, id) = ids::destination_of(shard, id);
+        let ((requester, token), command, ops) = match ids::is_long_read(id) {
+            true => self.lanes.long_read(id).map(|read| (read.id(), 0, &read.ops))?,
+            false => self.flows.next_command(to, id)?,
+        };
+        let has_stopped = stops_writes.then(|| (shard, ops.clone()));
+        Some((requester.client()?, Work { token, command, time, has_stopped }))
     }
 
     /// Of the write with this id, while it has no result.
@@ -128,6 +159,7 @@ impl Gateway {
 
     /// Refuses reads and unsent writes. They were certainly not executed.
     pub(crate) fn refuse_unsent(&mut self, shard: ShardId, refusal: Refusal, done: &mut Vec<ShardResult>) {
+        self.lanes.refuse_waiting_for(&mut self.flows, (shard, refusal), done);
         for to in Flows::to(shard) {
             self.lanes.refuse_long(&mut self.flows, to, refusal, done);
             let refused = self.flows.refuse_unsent(to, refusal);
@@ -140,6 +172,29 @@ impl Gateway {
     #[inline]
     pub(crate) fn next_dropped(&mut self) -> Option<(Requester, Token)> {
         self.lanes.next_dropped()
+    }
+
+    // ---- unknown writes ----------------------------------------------------------------------------------------
+
+    /// From now on, requests wait for the unknown writes of their keys. `process` names this node in fences.
+    pub(crate) fn settle_unknown_writes(&mut self, process: u64) {
+        self.lanes.admission.unsettled.enable(process);
+    }
+
+    /// The slots of the blocking commands that have ended as unknown, while their shards can still serve them.
+    pub(crate) fn set_unknown_waiters(&mut self, slots: impl Iterator<Item = Slot>) {
+        self.lanes.admission.unsettled.set_waiters(slots);
+    }
+
+    /// Whether an unknown write can still change these slots of the shard.
+    pub(crate) fn hides(&self, shard: ShardId, slots: SlotRange) -> bool {
+        self.lanes.admission.unsettled.hides(shard, slots)
+    }
+
+    /// Whether [`Gateway::hides`] may have other results than at the last call.
+    #[inline]
+    pub(crate) fn take_hidden_change(&mut self) -> bool {
+        std::mem::take(&mut self.lanes.admission.hides_others) | self.lanes.admission.unsettled.has_change()
     }
 
     // ---- connections -------------------------------------------------------------------------------------------
@@ -171,8 +226,9 @@ impl Gateway {
 
     // ---- shards and their leaders --------------------------------------------------------------------------------
 
-    /// Sets the number of shards, and the owner of the first slot.
-    pub(crate) fn set_shards(&mut self, shards: usize) {
+    /// Sets the number of shards, also of those that have ended, and the owners of the slots.
+    pub(crate) fn set_shards(&mut self, shards: usize, owners: &SlotMap) {
+        self.lanes.admission.unsettled.set_owners(owners);
         self.flows.set_shards(shards);
     }
 
@@ -241,9 +297,11 @@ impl Gateway {
     /// answer does not mean a loss.
     pub(crate) fn tick(&mut self, now: MonoTime, busy: impl Fn(NodeId) -> bool, done: &mut Vec<ShardResult>) {
         let Gateway { lanes, flows, .. } = self;
+        flows.now = now;
         lanes.expire(flows, now, done);
         for to in Vec::from_iter(flows.active()) {
             let late = flows.expire(to, now);
+            lanes.note_unknown(flows, to);
             lanes.complete_all(flows, to, late, done);
             // Each write confirms the replies before it. An idle flow sends an empty one, so that replicas can free them.
             if flows.needs_confirmation(to) {
@@ -254,9 +312,9 @@ impl Gateway {
         lanes.break_chains(flows, done);
     }
 
-    /// Gives one more `tick` to the requests that wait for long work: for that of these shards, or for a long read or an
-    /// upload of their own lane. The same for those that wait for memory. Adds their connections to `postponed`. Call this
-    /// with each tick.
+    /// Moves the deadlines of the requests whose shards make progress. Gives one more `tick` to those that wait for long
+    /// work: for that of these shards, or for a long read or an upload of their own lane. The same for those that wait for
+    /// memory. Adds their connections to `postponed`. Call this with each tick.
     pub(crate) fn postpone(
         &mut self,
         shards: &BTreeSet<ShardId>,
@@ -266,18 +324,22 @@ impl Gateway {
     ) {
         // Each tick comes a little late. During a long wait, that would add up to the whole time of a request.
         let tick = now.since(std::mem::replace(&mut self.postponed_at, now)).clamp(tick, MOST_LATE_TICKS * tick);
-        if shards.is_empty() && self.lanes.long_destinations().next().is_none() && !self.lanes.lacks_memory() {
-            return;
-        }
         let mut latest = BTreeMap::new();
-        let mut postpone = |requester: Requester, deadline: &mut MonoTime| {
-            *deadline = deadline.after(tick);
-            if let Some(latest) = requester.client().map(|conn| latest.entry(conn).or_insert(*deadline)) {
-                *latest = (*deadline).max(*latest);
+        let mut show = |requester: Requester, deadline: MonoTime| {
+            if let Some(latest) = requester.client().map(|conn| latest.entry(conn).or_insert(deadline)) {
+                *latest = deadline.max(*latest);
             }
         };
-        let delayed = self.flows.postpone(shards, tick, now, &mut postpone);
-        self.lanes.postpone(&delayed, tick, now, &mut postpone);
+        if !shards.is_empty() || self.lanes.long_destinations().next().is_some() || self.lanes.lacks_memory() {
+            let mut postpone = |requester: Requester, deadline: &mut MonoTime| {
+                *deadline = deadline.after(tick);
+                show(requester, *deadline);
+            };
+            let delayed = self.flows.postpone(shards, tick, now, &mut postpone);
+            self.lanes.postpone(&delayed, tick, now, &mut postpone);
+        }
+        self.flows.renew(now, &mut show);
+        self.lanes.renew(&self.flows, now, &mut show);
         postponed.extend(latest);
     }
 
@@ -305,7 +367,13 @@ impl Gateway {
 
     /// Shards with unanswered requests.
     pub(crate) fn waiting(&self) -> Vec<ShardId> {
-        self.flows.active().chain(self.lanes.long_destinations()).map(|to| to.receiver()).collect()
+        let asked = self.flows.active().chain(self.lanes.long_destinations()).map(|to| to.receiver());
+        asked.chain(BTreeSet::from_iter(self.lanes.blockers())).collect()
+    }
+
+    /// The longest wait for admission since the last call, without stalls and long work.
+    pub(crate) fn take_queue_delay(&mut self) -> Duration {
+        std::mem::take(&mut self.lanes.admission.longest_delay)
     }
 }
 

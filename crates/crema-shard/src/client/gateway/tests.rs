@@ -1,7 +1,7 @@
 use super::flow::STALL;
 use super::ids::SEQ_MASK;
 use super::*;
-use crate::input::{ReadLevel, Token};
+use crate::input::Token;
 use crate::links::link::SMALL_BYTES;
 use crate::memory::{Admission, Class, Cost, Reservation};
 use crate::message::RequestBody;
@@ -27,7 +27,8 @@ struct Rig {
 impl Rig {
     fn new() -> Self {
         let mut g = Gateway::default();
-        g.set_shards(1);
+        g.set_shards(1, &SlotMap::by_id([SlotRange::ALL]));
+        g.set_time(MonoTime(1), None);
         g.set_target(S, Some(L1));
         Rig { g, now: MonoTime(1), done: Vec::new() }
     }
@@ -53,8 +54,8 @@ impl Rig {
     }
     fn request(&self, to: Destination, conn: u64, token: u64, write: bool, ops: Bytes) -> ShardRequest {
         let deadline = self.now.after(Duration::from_secs(5));
-        let (requester, token, level) = (Requester::Client(ConnId(conn)), Token(token), ReadLevel::Linearizable);
-        ShardRequest { requester, token, to, write, level, ops, room: 1024, deadline, rank: None }
+        let from = (Requester::Client(ConnId(conn)), Token(token));
+        ShardRequest { write, room: 1024, ..ShardRequest::write(from, to, ops, deadline) }
     }
     fn sent(&mut self) -> Vec<(NodeId, Request)> {
         let mut out = Vec::new();
@@ -250,7 +251,9 @@ fn after_a_lost_session_sent_writes_are_unknown_and_the_others_continue() {
 #[test]
 fn unanswered_writes_are_repeated_and_the_window_is_limited() {
     let mut r = Rig::new();
-    (0..SESSION_WINDOW as u64 + 5).for_each(|t| r.submit(t, t, true));
+    for t in 0..SESSION_WINDOW as u64 + 5 {
+        r.g.submit(r.request(S.into(), t, t, true, vec![1].into()), &mut r.done);
+    }
     r.open();
     let sent = r.sent();
     assert_eq!(sent.len(), SESSION_WINDOW);
@@ -524,7 +527,7 @@ fn a_chain_continues_after_a_large_write_that_got_no_memory() {
 fn a_full_leader_gets_half_of_the_refused_bytes_and_the_rest_as_it_answers() {
     let mut r = Rig::new();
     for token in 0..16 {
-        r.g.submit(r.request(S.into(), 9, token, true, vec![1; 100_000].into()), &mut r.done);
+        r.g.submit(r.request(S.into(), 9, token, true, vec![1; 50_000].into()), &mut r.done);
     }
     r.open();
     let first = r.sent();

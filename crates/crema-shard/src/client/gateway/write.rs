@@ -5,7 +5,8 @@
 //!                                 --fewer replies-------> results for the first runs; the rest is sent again
 //! ```
 
-use crate::effect::{ClientResult, Refusal, Requester, ShardResult};
+use super::congestion::Admitted;
+use crate::effect::{ClientResult, Refusal, Requester, ShardRequest, ShardResult};
 use crate::input::Token;
 use bytes::Bytes;
 use crema_core::error::Unavailable;
@@ -21,7 +22,7 @@ use std::time::Duration;
 
 /// The result of a request that must be routed again.
 pub(super) const MOVED: ClientResult = ClientResult::NotApplied(Refusal::WrongShard);
-/// A batch has the earliest deadline of its runs. They differ by at most so much.
+/// A batch has the earliest deadline of its runs. They differ from that of the first one by at most so much.
 const DEADLINE_SPREAD: Duration = Duration::from_millis(20);
 
 #[derive(Debug)]
@@ -32,6 +33,8 @@ pub(super) struct Write {
     /// Of the executed commands of `first`.
     replies: Vec<Reply>,
     pub(super) ops: Bytes,
+    /// The operations before refusals took their place. Earlier copies have them.
+    replaced: Option<Bytes>,
     is_run: bool,
     /// Its first number in the session, once it was sent.
     pub(super) seq: u64,
@@ -40,6 +43,9 @@ pub(super) struct Write {
     /// See [`crate::message::RequestBody::Write`].
     pub(super) since: Option<WallTime>,
     pub(super) deadline: MonoTime,
+    /// See [`ShardRequest::patience`].
+    pub(super) patience: Duration,
+    pub(super) admitted: Admitted,
     pub(super) state: WriteState,
     /// That of its flow when it was routed.
     pub(super) splits: u32,
@@ -67,6 +73,9 @@ impl Member {
 /// The requester and the rank of a write on which later ones can depend.
 pub(super) type Dropped = (Requester, NonZeroU64);
 
+/// The request of a write's first command without a reply, the position of that command there, and the write's operations.
+pub(super) type NextCommand<'w> = ((Requester, Token), usize, &'w Bytes);
+
 /// A write stays in the window until all before it are finished.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum WriteState {
@@ -88,18 +97,40 @@ pub(super) enum Kind {
 
 impl Write {
     #[inline]
-    pub(super) fn new(
-        id: (Requester, Token),
-        rank: Option<NonZeroU64>,
-        ops: Bytes,
-        since: Option<WallTime>,
-        deadline: MonoTime,
-        splits: u32,
-    ) -> Write {
+    pub(super) fn new(request: ShardRequest, admitted: Admitted, since: Option<WallTime>, splits: u32) -> Write {
+        let (id, ShardRequest { ops, rank, deadline, patience, .. }) = (request.id(), request);
         let count = Run::within(&ops).map(|run| run.count);
-        let (numbers, (later, replies), state) = (count.unwrap_or(1), Default::default(), WriteState::Waiting);
-        let first = Member { id, rank, commands: numbers };
-        Write { first, later, replies, ops, is_run: count.is_some(), seq: 0, numbers, since, deadline, state, splits }
+        let numbers = count.unwrap_or(1);
+        Write {
+            first: Member { id, rank, commands: numbers },
+            later: VecDeque::new(),
+            replies: Vec::new(),
+            ops,
+            replaced: None,
+            is_run: count.is_some(),
+            seq: 0,
+            numbers,
+            since,
+            deadline,
+            patience,
+            admitted,
+            state: WriteState::Waiting,
+            splits,
+        }
+    }
+
+    /// Its last number, and what its copies can do. `None` if they change no key.
+    pub(super) fn as_unknown(&self) -> Option<(u64, Bytes)> {
+        let has_keys =
+            matches!(self.requester(), Requester::Client(_) | Requester::WaitWrites | Requester::CrossShardWaits);
+        let ops = || self.replaced.as_ref().unwrap_or(&self.ops).clone();
+        (has_keys && self.state == WriteState::Waiting).then(|| (self.last_number(), ops()))
+    }
+
+    /// It must have been sent.
+    #[inline]
+    pub(super) fn last_number(&self) -> u64 {
+        self.seq + u64::from(self.numbers) - 1
     }
 
     /// The only one, unless it is a batch.
@@ -121,6 +152,10 @@ impl Write {
         [&self.first].into_iter().chain(&self.later).find(has_it).map(|member| member.id.0)
     }
 
+    pub(super) fn next_command(&self) -> NextCommand<'_> {
+        (self.first.id, self.replies.len(), &self.ops)
+    }
+
     pub(super) fn is_run(&self) -> bool {
         self.is_run
     }
@@ -133,21 +168,25 @@ impl Write {
     pub(super) fn join(window: &mut VecDeque<Write>, at: usize) {
         debug_assert!(window[at].seq == 0, "a write keeps its numbers");
         let (head, mut count, mut bytes) = (&window[at], 0, 0);
-        let deadlines = head.deadline..=head.deadline.after(DEADLINE_SPREAD);
         let joins = |write: &&Write| {
             (count, bytes) = (count + write.numbers, bytes + write.ops.len());
             // A run that spans shards has the chain of its connection. Its coordinator makes the batch.
             write.is_run
                 && !write.spans_shards()
                 && write.splits == head.splits
-                && deadlines.contains(&write.deadline)
+                && write.deadline.0.abs_diff(head.deadline.0) <= DEADLINE_SPREAD.as_nanos() as u64
                 && Run::fits(count, bytes)
         };
         let end = at + window.range(at..).take_while(joins).count();
         if end > at + 1 {
             let ops = Run::join(window.range(at..end).filter_map(|write| Run::of_request(&write.ops)));
-            let later = VecDeque::from_iter(window.drain(at + 1..end).map(|write| write.first));
+            let (mut deadline, mut units) = (head.deadline, 0);
+            let later = VecDeque::from_iter(window.drain(at + 1..end).map(|write| {
+                (deadline, units) = (deadline.min(write.deadline), units + write.admitted.units);
+                write.first
+            }));
             let batch = &mut window[at];
+            (batch.deadline, batch.admitted.units) = (deadline, batch.admitted.units + units);
             batch.numbers += later.iter().map(|member| member.commands).sum::<u32>();
             (batch.ops, batch.later) = (ops, later);
         }
@@ -234,7 +273,7 @@ impl Write {
     }
 
     fn end(&mut self, state: WriteState, result: ClientResult, ended: &mut Vec<Ended>) {
-        self.ops = Bytes::new();
+        (self.ops, self.replaced) = (Bytes::new(), None);
         if std::mem::replace(&mut self.state, state) != WriteState::Waiting {
             return;
         }
@@ -266,6 +305,7 @@ impl Write {
             return;
         }
         let error = OpError::AfterFailure;
+        self.replaced.get_or_insert_with(|| self.ops.clone());
         self.ops = match Run::of_request(&self.ops) {
             Some(run) => {
                 let members = [&self.first].into_iter().chain(&self.later);

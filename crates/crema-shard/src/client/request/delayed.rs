@@ -46,7 +46,7 @@ impl DelayedReads {
     /// `None` if the host must answer. That includes replies beyond the reserved room.
     pub(super) fn answer_first(&mut self, view: &RoutingView, clock: impl Fn() -> MonoTime) -> Option<Reply> {
         let (shard, read) = self.0.front()?;
-        let published = view.shard(*shard)?.published.as_deref()?;
+        let published = view.shard(*shard)?.readable()?;
         let op = OpsRef::trusted(&read.ops).ok()?.iter().next()?;
         let (seen, room) = (published.begin(&op)?, read.room as usize);
         published.is_exact_for(&op).then_some(())?;

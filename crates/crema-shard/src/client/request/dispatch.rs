@@ -17,7 +17,7 @@ use super::split::{self, Piece};
 use super::validated_read::{Next, PIECE_OPS, ValidatedRead};
 use super::whole::{Kind, Whole};
 use crate::compat::script_messages::has_script_message;
-use crate::effect::{ClientResult, Completion, Destination, Refusal, Requester, ShardRequest};
+use crate::effect::{ClientResult, Completion, Destination, Refusal, Requester, ShardRequest, Work};
 use crate::input::{ClientRequest, ConnId, Target, Token};
 use crate::memory::Account;
 use crate::memory::has_spare_room;
@@ -50,6 +50,7 @@ pub struct Dispatcher {
     /// Distinguishes its searches from those of other processes.
     process: u64,
     cluster_version: u32,
+    now: MonoTime,
     chains: Chains,
     known: KnownEntries,
     /// See [`Dispatcher::take_unknown`].
@@ -156,6 +157,12 @@ impl Dispatcher {
         }
     }
 
+    /// Call this before it gets requests or results.
+    #[inline]
+    pub(crate) fn set_time(&mut self, now: MonoTime) {
+        self.now = now;
+    }
+
     /// Sets the version that the cluster has finalised.
     pub fn set_cluster_version(&mut self, version: u32) {
         self.cluster_version = version;
@@ -259,6 +266,11 @@ impl Dispatcher {
         if !self.held.is_empty() {
             self.release_held();
         }
+    }
+
+    /// Takes the work of an open part, and returns it with the client's token.
+    pub(crate) fn work_of_request(&self, conn: ConnId, work: Work) -> Option<Work> {
+        self.open.get(&(conn, work.token)).map(|part| Work { token: part.request.token, ..work })
     }
 
     /// The connections whose cross-shard requests have ended with an unknown outcome.
@@ -465,7 +477,7 @@ impl Dispatcher {
 
     /// The part counts as open, until [`Dispatcher::close`].
     fn begin(&mut self, part: &Part, mut whole: Whole) {
-        whole.open = 1;
+        (whole.open, whole.patience) = (1, part.request.deadline.since(self.now));
         self.wholes.insert(part.id(), whole);
     }
 
@@ -599,7 +611,9 @@ impl Dispatcher {
 
     fn finish_part(&mut self, mut part: Part, done: Completion) {
         if let Some(whole) = self.wholes.get(&part.id()) {
-            part.request.deadline = part.request.deadline.max(whole.postponed);
+            let has_progress = matches!(done.result, ClientResult::Reply(_));
+            let renewed = if has_progress { self.now.after(whole.patience) } else { self.now };
+            part.request.deadline = part.request.deadline.max(whole.postponed).max(renewed);
         }
         let ClientRequest { write, ref ops, .. } = part.request;
         if let Role::Request = part.role {

@@ -68,6 +68,7 @@ impl Rig {
                 leader: None,
                 term,
                 published: None,
+                has_unknown_write: false,
                 own_term: term,
                 replicas: Vec::new(),
                 down: None,

@@ -32,6 +32,8 @@ pub(super) struct Whole {
     pub reservation: Option<Reservation>,
     /// Its further parts have no earlier deadline, because it has waited for long work.
     pub postponed: crema_core::MonoTime,
+    /// Its further parts get this time after each reply.
+    pub patience: std::time::Duration,
     /// The target and the operations of a read whose parts rely on the slots of their shards.
     pub read: Option<(Target, Bytes)>,
     /// Shards have merged since that read began. Its parts could overlap, so it begins again.
@@ -69,6 +71,7 @@ impl Whole {
             has_messages: false,
             reservation: None,
             postponed: Default::default(),
+            patience: Default::default(),
             read: None,
             is_void: false,
         }

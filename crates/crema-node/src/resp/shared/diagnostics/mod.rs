@@ -6,6 +6,7 @@
 
 mod changes;
 pub(crate) mod hot_keys;
+pub(crate) mod long_script;
 pub(crate) mod monitor;
 pub(crate) mod slow_log;
 
@@ -13,6 +14,7 @@ pub(crate) mod slow_log;
 #[derive(Debug, Default)]
 pub(crate) struct Diagnostics {
     pub slow_log: slow_log::SlowLog,
+    pub long_script: long_script::LongScript,
     pub hot_keys: hot_keys::HotKeys,
     pub monitors: monitor::Monitors,
     pub changes: changes::Changes,

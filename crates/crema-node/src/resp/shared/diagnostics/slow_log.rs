@@ -1,4 +1,6 @@
 //! SLOWLOG. An entry has the name and the first key of its command, and so never a value or a password.
+//!
+//! As in Redis, it has the commands that were slow themselves. The live page also shows some that have only waited.
 
 use super::{more, spelled};
 use crate::clock;
@@ -14,6 +16,7 @@ use std::net::SocketAddr;
 use std::sync::atomic::AtomicI64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Mutex, MutexGuard};
+use std::time::Duration;
 
 /// Limit of `slowlog-max-len`.
 pub(crate) const MAX_LEN: i64 = 10_000;
@@ -49,11 +52,22 @@ pub(crate) struct Summary {
     pub args: u32,
 }
 
+/// How long a command has taken.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Times {
+    /// Until its reply.
+    pub all: Duration,
+    /// Of its own execution. Zero if a leader has not reported it.
+    pub work: Duration,
+}
+
 #[derive(Clone, Debug)]
 struct Entry {
     id: i64,
     at: WallTime,
-    micros: u64,
+    times: Times,
+    /// What SLOWLOG GET shows.
+    duration: Duration,
     name: &'static str,
     summary: Summary,
     client: SocketAddr,
@@ -64,6 +78,8 @@ struct Entry {
 struct Entries {
     /// The newest first.
     list: VecDeque<Entry>,
+    /// The same for those that have only waited.
+    waited: VecDeque<Entry>,
     next_id: i64,
     max_len: usize,
 }
@@ -78,7 +94,7 @@ pub(crate) struct SlowLog {
 impl Default for SlowLog {
     /// With the settings of Redis.
     fn default() -> Self {
-        let entries = Entries { list: VecDeque::new(), next_id: 0, max_len: 128 };
+        let entries = Entries { list: VecDeque::new(), waited: VecDeque::new(), next_id: 0, max_len: 128 };
         SlowLog { slower_than_us: AtomicI64::new(10_000), entries: Mutex::new(entries) }
     }
 }
@@ -99,20 +115,21 @@ impl SlowLog {
         (0..1000).contains(&self.slower_than_us.load(Relaxed))
     }
 
-    pub(crate) fn add(&self, name: &'static str, summary: Summary, nanos: u64, client: &ClientInfo) {
+    /// For a slow command. Leaders report no work below a millisecond, so an exact log counts the whole time.
+    #[inline]
+    pub(crate) fn is_slow_itself(&self, times: Times) -> bool {
+        self.is_exact() || self.is_slow(times.work.as_nanos() as u64)
+    }
+
+    pub(crate) fn add(&self, name: &'static str, summary: Summary, times: Times, client: &ClientInfo) {
         let (at, client_name) = (clock::now().wall, client.name());
-        let Entries { list, next_id, max_len } = &mut *self.entries();
-        list.push_front(Entry {
-            id: *next_id,
-            at,
-            micros: nanos / 1000,
-            name,
-            summary,
-            client: client.peer,
-            client_name,
-        });
-        list.truncate(*max_len);
-        *next_id += 1;
+        let duration = if self.is_exact() { times.all } else { times.work };
+        let Entries { list, waited, next_id, max_len } = &mut *self.entries();
+        let entry = Entry { id: *next_id, at, times, duration, name, summary, client: client.peer, client_name };
+        let (list, most) = if self.is_slow_itself(times) { (list, *max_len) } else { (waited, SHOWN.min(*max_len)) };
+        list.push_front(entry);
+        list.truncate(most);
+        *next_id += i64::from(self.is_slow_itself(times));
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -120,7 +137,8 @@ impl SlowLog {
     }
 
     pub(crate) fn clear(&self) {
-        self.entries().list.clear();
+        let Entries { list, waited, .. } = &mut *self.entries();
+        [list, waited].into_iter().for_each(VecDeque::clear);
     }
 
     pub(crate) fn max_len(&self) -> usize {
@@ -143,12 +161,14 @@ impl SlowLog {
             SlowCommand {
                 at_ms: entry.at.0,
                 node_id: node.0,
-                duration_us: entry.micros,
+                duration_us: entry.times.all.as_micros() as u64,
+                work_us: Some(entry.times.work.as_micros() as u64),
                 command: spelled(entry.name) + &key.unwrap_or_default(),
                 client: entry.client.to_string(),
             }
         };
-        self.newest(SHOWN).into_iter().map(row).collect()
+        let (slow, waited) = (self.newest(SHOWN), self.entries().waited.clone());
+        slow.into_iter().chain(waited).map(row).collect()
     }
 
     /// SLOWLOG GET.
@@ -168,7 +188,7 @@ impl SlowLog {
             encode::array(out, 6);
             encode::int(out, entry.id);
             encode::int(out, (entry.at.0 / 1000) as i64);
-            encode::int(out, entry.micros as i64);
+            encode::int(out, entry.duration.as_micros() as i64);
             encode::array(out, words.len());
             words.iter().for_each(|word| encode::bulk(out, word));
             encode::bulk(out, entry.client.to_string().as_bytes());

@@ -103,6 +103,12 @@ impl Lanes {
         self.long.insert(id);
     }
 
+    /// The request that was sent with this id.
+    pub(in crate::client::gateway) fn long_read(&self, sent: u64) -> Option<&ShardRequest> {
+        let awaits = |lane: &&Lane| matches!(lane.long.as_deref(), Some(Long::Read(read)) if read.awaits(sent));
+        self.long.iter().filter_map(|id| self.all.get(id)).find(awaits)?.held.front()
+    }
+
     pub(in crate::client::gateway) fn take_long_answer(
         &mut self,
         flows: &mut Flows,
@@ -111,12 +117,14 @@ impl Lanes {
         now: MonoTime,
         done: &mut Vec<ShardResult>,
     ) {
-        let awaits = |lane: &Lane| matches!(lane.long.as_deref(), Some(Long::Read(read)) if read.awaits(answered));
-        let Some(id) = self.long.iter().copied().find(|id| self.all.get(id).is_some_and(awaits)) else { return };
+        let Some(id) = self.long_read(answered).map(|read| (read.requester, read.to)) else { return };
         let Some((Long::Read(read), request)) = self.all.get_mut(&id).and_then(Lane::long_mut) else { return };
         match read.take_answer(answer, flows, now) {
             Next::Wait => {}
-            Next::End(result, reservation) => self.end_long(flows, id, (result, reservation), done),
+            Next::End(result, reservation) => {
+                flows.note_long_progress(id.1, now);
+                self.end_long(flows, id, (result, reservation), done);
+            }
             Next::Write => {
                 request.write = true;
                 self.drop_long(flows, id);
@@ -153,12 +161,12 @@ impl Lanes {
         match self.uploads.step(upload, request, shard, now) {
             Step::Chunk(token, ops) => {
                 self.in_flight += 1;
-                flows.push_write(shard.into(), (Requester::Chunks, token), None, ops, request.deadline);
+                flows.push_own_write(shard.into(), (Requester::Chunks, token), ops, request.deadline);
             }
             Step::Request(ops) => {
                 let request = ShardRequest { ops, ..lane.held.pop_front()? };
                 lane.long = None;
-                lane.open.admit(flows, request, None);
+                lane.open.admit(flows, request, 1, None);
                 self.release_held(flows, id);
             }
             Step::Fail(failure) => self.end_long(flows, id, (failure, None), done),

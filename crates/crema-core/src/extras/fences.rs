@@ -1,0 +1,99 @@
+//! Writes of other sessions that must not reach this shard any more, because their gateways have reported them as
+//! unknown. A lock shows them to the coordinator. See `docs/design/unknown-writes.md`.
+
+use super::part::{Part, Saved};
+use crate::error::CodecError;
+use crate::ids::ShardId;
+use crate::wire::{put, take};
+use serde::{Deserialize, Serialize};
+
+/// Most fences of one node's process.
+pub const MAX_FENCES_OF_PROCESS: usize = 256;
+/// Beyond it, the oldest ones go. A process lifts its fences, unless it ends before.
+const MAX_FENCES: usize = 8 * MAX_FENCES_OF_PROCESS;
+const SNAPSHOT_VERSION: u8 = 13;
+
+/// Some writes of one gateway.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FencedWrites {
+    /// It has their session, and would coordinate them.
+    pub shard: ShardId,
+    /// A gateway has two sessions there.
+    pub is_cross_shard_session: bool,
+    /// Their lowest number. A process uses no number twice, not even in a later session.
+    pub first: u64,
+    /// Their highest one.
+    pub last: u64,
+}
+
+/// Such writes, and their process.
+pub type Fence = (u64, FencedWrites);
+
+/// The fences of a shard, the oldest first.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Fences(Vec<Fence>);
+
+impl Fences {
+    /// Those that concern the transactions of this coordinator.
+    pub fn against(&self, coordinator: ShardId) -> impl Iterator<Item = Fence> {
+        self.0.iter().filter(move |(_, writes)| writes.shard == coordinator).copied()
+    }
+
+    /// Replaces those of a process.
+    pub(crate) fn set(&mut self, process: u64, fences: Vec<FencedWrites>) {
+        self.0.retain(|(of, _)| *of != process);
+        self.unite(Fences(fences.into_iter().map(|writes| (process, writes)).collect()));
+    }
+
+    pub(crate) fn unite(&mut self, mut other: Fences) {
+        other.0.retain(|fence| !self.0.contains(fence));
+        self.0.append(&mut other.0);
+        self.0.drain(..self.0.len().saturating_sub(MAX_FENCES));
+    }
+}
+
+impl Part for Fences {
+    const SURVIVES_LOST_WRITES: bool = true;
+
+    fn added_digest(&self) -> u64 {
+        let mut bytes = Vec::new();
+        put(&mut bytes, &self.0);
+        if self.0.is_empty() { 0 } else { xxhash_rust::xxh3::xxh3_64(&bytes) }
+    }
+
+    fn save(&self, to: &mut Saved) {
+        if to.version >= SNAPSHOT_VERSION {
+            put(&mut to.head, &self.0);
+        }
+    }
+
+    fn snapshot_version(&self) -> u8 {
+        if self.0.is_empty() { 1 } else { SNAPSHOT_VERSION }
+    }
+
+    fn load_head(&mut self, version: u8, head: &mut &[u8]) -> Result<(), CodecError> {
+        if version >= SNAPSHOT_VERSION {
+            self.0 = take(head)?;
+        }
+        if self.0.len() <= MAX_FENCES { Ok(()) } else { Err(CodecError::TooLarge) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn writes(last: u64) -> FencedWrites {
+        FencedWrites { shard: ShardId(1), is_cross_shard_session: false, first: 0, last }
+    }
+
+    #[test]
+    fn a_process_replaces_only_its_own_fences_and_the_oldest_ones_go() {
+        let mut fences = Fences::default();
+        [(1, 5), (2, 6), (1, 7)].into_iter().for_each(|(process, last)| fences.set(process, vec![writes(last)]));
+        assert_eq!(Vec::from_iter(fences.against(ShardId(1))), [(2, writes(6)), (1, writes(7))]);
+        assert_eq!(fences.against(ShardId(2)).count(), 0);
+        (3..2 + MAX_FENCES as u64).for_each(|process| fences.set(process, vec![writes(1)]));
+        assert_eq!((fences.0.len(), fences.0[0].0), (MAX_FENCES, 1));
+    }
+}

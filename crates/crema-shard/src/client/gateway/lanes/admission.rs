@@ -1,0 +1,203 @@
+//! The lanes whose first held request waits for its turn, or for an unknown write.
+
+use super::{InFlow, Lane, LaneId, Lanes, Long};
+use crate::client::gateway::flow::STALL;
+use crate::client::gateway::flows::Flows;
+use crate::client::gateway::turns::{Turns, WindowId};
+use crate::client::gateway::unsettled::Unsettled;
+use crate::effect::{ClientResult, Destination, Refusal, Requester, ShardRequest, ShardResult};
+use crate::input::{ReadLevel, Token};
+use crema_core::mutant::{Mutant, planted};
+use crema_core::{MonoTime, ShardId};
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+/// Why the next request of a lane may not enter its flow.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Obstacle {
+    /// The window is full, or other lanes wait for it.
+    Window(WindowId),
+    /// It can still change a key of the request at this shard.
+    UnknownWrite(ShardId),
+}
+
+#[derive(Default)]
+pub(in crate::client::gateway) struct Admission {
+    turns: Turns,
+    pub(in crate::client::gateway) unsettled: Unsettled,
+    /// The lanes that have found an unknown write.
+    blocked: BTreeSet<LaneId>,
+    /// See [`super::super::Gateway::take_hidden_change`].
+    pub(in crate::client::gateway) hides_others: bool,
+    /// See [`super::super::Gateway::take_queue_delay`].
+    pub(in crate::client::gateway) longest_delay: Duration,
+}
+
+impl Admission {
+    /// If there is one, the lane is woken when it may have gone. `is_alone`: the lane holds no other request.
+    #[inline]
+    pub(super) fn obstacle(
+        &mut self,
+        flows: &Flows,
+        (next, units): (&ShardRequest, u32),
+        open: InFlow,
+        (is_alone, has_turn): (bool, bool),
+    ) -> Option<Obstacle> {
+        if units == 0 {
+            return None;
+        }
+        let window = WindowId { to: next.to, is_for_writes: open.logs(next) };
+        if !self.unsettled.is_empty()
+            && (next.write || next.level == ReadLevel::Linearizable)
+            && let Some(shard) = self.unsettled.blocker_of(next, window.is_for_writes)
+        {
+            self.blocked.insert((next.requester, next.to));
+            return Some(Obstacle::UnknownWrite(shard));
+        }
+        (!has_turn && (flows.is_full(window) || self.turns.has(window))).then(|| {
+            self.turns.join(window, next.requester, is_alone && open.writes + open.reads == 0);
+            Obstacle::Window(window)
+        })
+    }
+}
+
+impl Lanes {
+    /// Admits what the windows have room for, and what no unknown write can reach any more.
+    #[inline]
+    pub(super) fn admit_waiting(&mut self, flows: &mut Flows, now: MonoTime) {
+        if !self.admission.unsettled.is_empty() {
+            self.admission.unsettled.forget_settled(flows);
+        }
+        if self.admission.unsettled.take_change() {
+            self.admission.hides_others = true;
+            self.wake_blocked(flows);
+        }
+        if self.admission.unsettled.has_wishes() {
+            for (to, ops) in self.admission.unsettled.take_writes(flows, now) {
+                self.in_flight += 1;
+                flows.push_own_write(to, (Requester::Fences, Token(0)), ops, now.after(4 * STALL));
+            }
+        }
+        if !self.admission.turns.is_empty() {
+            self.admission.turns.windows().into_iter().for_each(|window| self.take_turns(flows, window));
+        }
+    }
+
+    fn take_turns(&mut self, flows: &mut Flows, window: WindowId) {
+        while !flows.is_full(window)
+            && let Some(requester) = self.admission.turns.next(window)
+        {
+            let (id, progress) = ((requester, window.to), flows.progress(window));
+            let Some(lane) = self.all.get_mut(&id).filter(|lane| lane.obstacle == Some(Obstacle::Window(window)))
+            else {
+                continue;
+            };
+            lane.obstacle = None;
+            if let Some(next) = lane.held.front_mut() {
+                // Then the runs of different lanes also share a batch.
+                progress.renew(&mut next.deadline, next.patience);
+                let delay = progress.delay_of(next.arrived);
+                self.admission.longest_delay = self.admission.longest_delay.max(delay);
+                let account = requester.client().and_then(|conn| self.accounts.get(&conn));
+                account.inspect(|account| account.note_queue_delay(delay));
+            }
+            self.release(flows, id, true);
+        }
+    }
+
+    fn wake_blocked(&mut self, flows: &mut Flows) {
+        for id in std::mem::take(&mut self.admission.blocked) {
+            if let Some(lane) = self.all.get_mut(&id) {
+                lane.obstacle.take_if(|obstacle| matches!(obstacle, Obstacle::UnknownWrite(_)));
+                self.release_held(flows, id);
+            }
+        }
+    }
+
+    /// Call this after the flow has ended writes without a reply.
+    #[inline]
+    pub(in crate::client::gateway) fn note_unknown(&mut self, flows: &mut Flows, to: Destination) {
+        for (last, ops) in flows.take_unknown(to) {
+            self.admission.unsettled.add(to, last, &ops);
+        }
+    }
+
+    /// Moves the deadlines of held requests whose shards make progress, and shows them. Call this with each tick.
+    pub(in crate::client::gateway) fn renew(
+        &mut self,
+        flows: &Flows,
+        now: MonoTime,
+        show: &mut impl FnMut(Requester, MonoTime),
+    ) {
+        for ((requester, to), lane) in self.all.iter_mut().filter(|_| !planted(Mutant::QueueUsesDeadline)) {
+            let progress = match (lane.obstacle, lane.long.as_deref()) {
+                _ if lane.held.is_empty() => continue,
+                (_, Some(Long::Read(_))) => flows.long_progress(*to),
+                (Some(Obstacle::Window(window)), _) => flows.progress(window),
+                (None, None) if lane.open.writes + lane.open.reads > 0 => {
+                    flows.progress(WindowId { to: *to, is_for_writes: lane.open.reads == 0 })
+                }
+                _ => continue,
+            };
+            let first = &mut lane.held[0];
+            if progress.renew_if_due(&mut first.deadline, first.patience, now) {
+                for request in &mut lane.held {
+                    progress.renew(&mut request.deadline, request.patience);
+                    show(*requester, request.deadline);
+                }
+            }
+        }
+    }
+
+    /// Ends the waiting requests whose deadline has passed. Call this with each tick.
+    pub(super) fn expire_waiting(&mut self, flows: &mut Flows, now: MonoTime, done: &mut Vec<ShardResult>) {
+        let refusal = |flows: &Flows, obstacle: Obstacle, first: &ShardRequest| {
+            (first.deadline <= now).then(|| flows.refusal_at_deadline(obstacle.shard().into()))
+        };
+        self.refuse_waiting(flows, refusal, done);
+        self.admission.unsettled.tick();
+        self.wake_blocked(flows);
+    }
+
+    /// Ends the requests that wait for this shard.
+    pub(in crate::client::gateway) fn refuse_waiting_for(
+        &mut self,
+        flows: &mut Flows,
+        (shard, refusal): (ShardId, Refusal),
+        done: &mut Vec<ShardResult>,
+    ) {
+        self.refuse_waiting(flows, |_, obstacle, _| (obstacle.shard() == shard).then_some(refusal), done);
+    }
+
+    fn refuse_waiting(
+        &mut self,
+        flows: &mut Flows,
+        refusal: impl Fn(&Flows, Obstacle, &ShardRequest) -> Option<Refusal>,
+        done: &mut Vec<ShardResult>,
+    ) {
+        if self.admission.turns.is_empty() && self.admission.blocked.is_empty() {
+            return;
+        }
+        let of_lane = |flows: &Flows, lane: &Lane| refusal(flows, lane.obstacle?, lane.held.front()?);
+        // The order must not depend on a hash table.
+        for id in BTreeSet::from_iter(self.all.iter().filter_map(|(id, lane)| of_lane(flows, lane).map(|_| *id))) {
+            while let Some(refusal) = self.all.get(&id).and_then(|lane| of_lane(flows, lane)) {
+                self.end_held(flows, id, (ClientResult::NotApplied(refusal), None), done);
+            }
+        }
+    }
+
+    /// The shards at which requests wait for an unknown write.
+    pub(in crate::client::gateway) fn blockers(&self) -> impl Iterator<Item = ShardId> {
+        self.admission.blocked.iter().filter_map(|id| Some(self.all.get(id)?.obstacle?.shard()))
+    }
+}
+
+impl Obstacle {
+    fn shard(self) -> ShardId {
+        match self {
+            Obstacle::Window(window) => window.to.receiver(),
+            Obstacle::UnknownWrite(shard) => shard,
+        }
+    }
+}

@@ -1,0 +1,284 @@
+//! The writes that this node has reported as unknown, while a copy of them can still run. Requests for their keys wait.
+//! See `docs/design/unknown-writes.md`.
+//!
+//! ```text
+//!   unknown --a later write of its session has a reply--> settled
+//!           \--it can use other shards: each of them logs a fence when a request needs it--/
+//! ```
+
+use super::flow::empty_write;
+use super::flows::Flows;
+use crate::effect::{ClientResult, Destination, ShardRequest};
+use crate::slot_map::SlotMap;
+use bytes::Bytes;
+use crema_core::extras::fences::{FencedWrites, MAX_FENCES_OF_PROCESS};
+use crema_core::job::JobRequest;
+use crema_core::mutant::{Mutant, planted};
+use crema_core::operation::cross_shard::CrossShard;
+use crema_core::operation::fences::SetFences;
+use crema_core::{MonoTime, Op, OpsRef, Reply, SLOT_COUNT, ShardId, Slot, SlotRange};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// A larger request counts as one for all slots. Decoding it would keep the core thread.
+const MAX_DECODED_BYTES: usize = 256 * 1024;
+const WORDS: usize = SLOT_COUNT as usize / 64;
+
+#[derive(Default)]
+pub(super) struct Unsettled {
+    /// Names this node in fences. `None` before cluster version 18: then it remembers nothing.
+    process: Option<u64>,
+    owners: SlotMap,
+    sessions: BTreeMap<Destination, UnknownWrites>,
+    /// The slots of those that can use other shards.
+    cross_shard: Option<Slots>,
+    /// Counts these writes.
+    generation: u64,
+    /// The slots of blocking commands that a shard can still serve.
+    waiters: Option<Slots>,
+    /// The latest ones.
+    fences: Vec<FencedWrites>,
+    /// The shards that may have fences of this node, and the last ones that they have confirmed.
+    fenced: BTreeMap<ShardId, Stamp>,
+    /// The sessions that need a further write, and those that have one on its way.
+    wanted: BTreeSet<Destination>,
+    asked: BTreeMap<Destination, Option<Stamp>>,
+    /// See [`Unsettled::take_change`].
+    has_changed: bool,
+}
+
+/// Of one session.
+#[derive(Default)]
+struct UnknownWrites {
+    /// Their highest number.
+    last: u64,
+    slots: Slots,
+    is_cross_shard: bool,
+}
+
+/// Fences cover the writes that were unknown when they were made.
+#[derive(Clone, Copy, Default)]
+struct Stamp {
+    generation: u64,
+    at: MonoTime,
+}
+
+impl Unsettled {
+    pub(super) fn enable(&mut self, process: u64) {
+        self.process = Some(process);
+    }
+
+    pub(super) fn set_owners(&mut self, owners: &SlotMap) {
+        self.owners.clone_from(owners);
+    }
+
+    #[inline]
+    pub(super) fn is_empty(&self) -> bool {
+        self.sessions.is_empty() && self.waiters.is_none()
+    }
+
+    // ---- what it remembers ---------------------------------------------------------------------------------------
+
+    /// Takes a write with the numbers up to `last`.
+    pub(super) fn add(&mut self, to: Destination, last: u64, ops: &[u8]) {
+        if self.process.is_none() || planted(Mutant::ReadBeforeUnknownWrite) {
+            return;
+        }
+        let writes = self.sessions.entry(to).or_default();
+        if show_slots(ops, |slots| writes.slots.insert(slots)) {
+            writes.slots.insert(SlotRange::ALL);
+        }
+        // That includes cross-shard requests.
+        let needs_job = OpsRef::trusted(ops).is_ok_and(|ops| ops.has_script());
+        (writes.last, writes.is_cross_shard) = (writes.last.max(last), writes.is_cross_shard || needs_job);
+        if writes.is_cross_shard {
+            self.generation += 1;
+            self.cross_shard.get_or_insert_default().unite(&writes.slots);
+        }
+        self.wanted.insert(to);
+        self.has_changed = true;
+    }
+
+    pub(super) fn set_waiters(&mut self, slots: impl Iterator<Item = Slot>) {
+        self.waiters = None;
+        for slot in slots.filter(|_| self.process.is_some()) {
+            self.waiters.get_or_insert_default().insert(SlotRange::only(slot));
+        }
+        self.has_changed = true;
+    }
+
+    /// Forgets the writes that are settled, and then lifts their fences.
+    pub(super) fn forget_settled(&mut self, flows: &Flows) {
+        let before = self.sessions.len();
+        self.sessions.retain(|to, writes| !flows.has_settled(*to, writes.last));
+        if self.sessions.len() == before {
+            return;
+        }
+        (self.cross_shard, self.has_changed) = (None, true);
+        for writes in self.sessions.values().filter(|writes| writes.is_cross_shard) {
+            self.cross_shard.get_or_insert_default().unite(&writes.slots);
+        }
+        if self.cross_shard.is_none() {
+            self.wanted.extend(std::mem::take(&mut self.fenced).into_keys().map(Destination::Shard));
+        }
+    }
+
+    /// Whether [`Unsettled::blocker_of`] or [`Unsettled::hides`] may have other results than at the last call.
+    #[inline]
+    pub(super) fn take_change(&mut self) -> bool {
+        std::mem::take(&mut self.has_changed)
+    }
+
+    #[inline]
+    pub(super) fn has_change(&self) -> bool {
+        self.has_changed
+    }
+
+    // ---- who must wait -------------------------------------------------------------------------------------------
+
+    /// The shard at which a write can still reach the keys of the request. It asks that shard to settle it.
+    pub(super) fn blocker_of(&mut self, request: &ShardRequest, is_logged: bool) -> Option<ShardId> {
+        let mut named = Vec::new();
+        let reaches_further = show_slots(&request.ops, |slots| named.push(slots));
+        let mut used = Vec::new();
+        match request.to.shard() {
+            Some(shard) if reaches_further => used.push((shard, SlotRange::ALL)),
+            Some(shard) => used.extend(named.into_iter().map(|slots| (shard, slots))),
+            None => named.into_iter().for_each(|slots| {
+                let owners = self.owners.within(slots).iter();
+                used.extend(owners.map(|(all, shard)| (*shard, if reaches_further { *all } else { slots })));
+            }),
+        }
+        // A session keeps the order of its own writes.
+        let follows = |shard| is_logged && request.to == Destination::Shard(shard);
+        used.retain(|(shard, slots)| self.reaches(*shard, *slots, request.arrived, follows(*shard)));
+        self.wanted.extend(used.iter().map(|(shard, _)| Destination::Shard(*shard)));
+        used.first().map(|(shard, _)| *shard)
+    }
+
+    /// Whether the node's own replica must answer no read of these slots.
+    pub(super) fn hides(&self, shard: ShardId, slots: SlotRange) -> bool {
+        !self.is_empty()
+            && !planted(Mutant::LeaseBeforeUnknownWrite)
+            && self.reaches(shard, slots, MonoTime(u64::MAX), false)
+    }
+
+    /// Whether a write that was reported before this time can still change the slots.
+    fn reaches(&self, shard: ShardId, slots: SlotRange, before: MonoTime, ignores_session: bool) -> bool {
+        let has = |set: Option<&Slots>| set.is_some_and(|set| set.intersects(slots));
+        let is_fenced = |stamp: &Stamp| stamp.generation == self.generation || stamp.at > before;
+        has(self.sessions.get(&shard.into()).filter(|_| !ignores_session).map(|writes| &writes.slots))
+            || has(self.cross_shard.as_ref()) && !self.fenced.get(&shard).is_some_and(is_fenced)
+            || has(self.waiters.as_ref())
+    }
+
+    // ---- its own writes ------------------------------------------------------------------------------------------
+
+    /// Repeats what has failed.
+    pub(super) fn tick(&mut self) {
+        self.wanted.extend(self.sessions.keys());
+    }
+
+    #[inline]
+    pub(super) fn has_wishes(&self) -> bool {
+        !self.wanted.is_empty()
+    }
+
+    /// The writes to send now. Give their results to [`Unsettled::take_result`].
+    pub(super) fn take_writes(&mut self, flows: &Flows, now: MonoTime) -> Vec<(Destination, Bytes)> {
+        let due = Vec::from_iter(self.wanted.iter().copied().filter(|to| !self.asked.contains_key(to)));
+        self.wanted.retain(|to| self.asked.contains_key(to));
+        let (Some(process), false) = (self.process, due.is_empty()) else { return Vec::new() };
+        let (mut fences, mut writes) = (Vec::new(), Vec::new());
+        for (to, _) in self.sessions.iter().filter(|(_, writes)| writes.is_cross_shard) {
+            let (shard, is_cross_shard_session) = (to.receiver(), to.shard().is_none());
+            let fence = |(first, last)| FencedWrites { shard, is_cross_shard_session, first, last };
+            fences.extend(flows.ended_numbers(*to).into_iter().map(fence));
+        }
+        // With too many, requests wait until some sessions are settled.
+        let stamp = (fences.len() <= MAX_FENCES_OF_PROCESS).then_some(Stamp { generation: self.generation, at: now });
+        if stamp.is_some() {
+            self.fences = fences;
+        }
+        for to in due.into_iter().filter(|to| flows.takes_requests(*to)) {
+            let owned = self.owners.within(SlotRange::ALL).iter().find(|(_, shard)| Some(*shard) == to.shard());
+            let ops = match owned {
+                Some((slots, shard)) => {
+                    if !self.fences.is_empty() {
+                        self.fenced.entry(*shard).or_default();
+                    }
+                    let (slot, list) = (Slot(slots.start), &SetFences::list_of(&self.fences));
+                    crema_core::encode_ops(&[SetFences { slot, process, list }.into()]).expect("the list is short")
+                }
+                None => empty_write(to),
+            };
+            self.asked.insert(to, stamp.filter(|_| owned.is_some()));
+            writes.push((to, ops));
+        }
+        writes
+    }
+
+    pub(super) fn take_result(&mut self, to: Destination, result: &ClientResult) {
+        let stamp = self.asked.remove(&to).flatten().filter(|_| *result == ClientResult::Reply(Reply::Ok));
+        if let Some((stamp, fenced)) = stamp.zip(self.fenced.get_mut(&to.receiver())) {
+            (*fenced, self.has_changed) = (stamp, true);
+        }
+    }
+}
+
+/// Shows the slots that a request names. Returns whether it can use others.
+fn show_slots(request: &[u8], mut show: impl FnMut(SlotRange)) -> bool {
+    if request.len() > MAX_DECODED_BYTES {
+        show(SlotRange::ALL);
+        return true;
+    }
+    let ops = CrossShard::inner(request);
+    let is_open =
+        |op: Op<'_>| matches!(op, Op::Scan(_) | Op::ScanType(_) | Op::Uploaded(_)) || op.has_undeclared_keys();
+    JobRequest::named_slots(ops, show) || OpsRef::trusted(ops).is_ok_and(|ops| ops.iter().any(is_open))
+}
+
+/// One bit for each slot.
+struct Slots(Box<[u64; WORDS]>);
+
+impl Default for Slots {
+    fn default() -> Slots {
+        Slots(Box::new([0; WORDS]))
+    }
+}
+
+impl Slots {
+    /// The words with these slots, and their bits.
+    fn masks(slots: SlotRange) -> impl Iterator<Item = (usize, u64)> {
+        let (start, end) = (usize::from(slots.start), usize::from(slots.end));
+        let below =
+            |slot: usize, word: usize| u64::MAX.unbounded_shr(64 - slot.saturating_sub(64 * word).min(64) as u32);
+        (start / 64..end.div_ceil(64)).map(move |word| (word, below(end, word) & !below(start, word)))
+    }
+
+    fn insert(&mut self, slots: SlotRange) {
+        Slots::masks(slots).for_each(|(word, mask)| self.0[word] |= mask);
+    }
+
+    fn intersects(&self, slots: SlotRange) -> bool {
+        Slots::masks(slots).any(|(word, mask)| self.0[word] & mask != 0)
+    }
+
+    fn unite(&mut self, other: &Slots) {
+        self.0.iter_mut().zip(other.0.iter()).for_each(|(own, other)| *own |= other);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_set_has_exactly_its_slots() {
+        for (start, end) in [(0, 1), (63, 65), (64, 128), (100, 9_000), (16_383, 16_384), (0, 16_384)] {
+            let mut set = Slots::default();
+            set.insert(SlotRange { start, end });
+            let members = (0..SLOT_COUNT).filter(|slot| set.intersects(SlotRange::only(Slot(*slot))));
+            assert!(members.eq(start..end), "{start}..{end}");
+        }
+    }
+}

@@ -1,0 +1,143 @@
+//! After an unknown write, a read at its node tells the truth. See `docs/design/unknown-writes.md`.
+//!
+//! Of four shards, b is in shard 0, c in 1, d in 2, and a in 3.
+
+use super::merge_mutants::finds;
+use super::merges::has_shards;
+use super::*;
+use crate::sim::scripts::run_job;
+use crema_core::Slot;
+use crema_core::mutant::Mutant;
+use crema_shard::shape::Change;
+
+/// It belongs to shard 3, and raises a key of shard 0.
+const UNDECLARED: &str = "eval redis.call('incr','b') 1 a";
+
+fn cluster(options: Options) -> Scenario {
+    Scenario::with_shards(options, |world| {
+        (world.worker, world.conditions.has_quick_jobs, world.conditions.wanted_leases) = (run_job, true, 1_000);
+    })
+}
+
+impl Scenario {
+    /// Opens the sessions of the write, and sends it again while these nodes are paused. They stay paused.
+    fn lose(&mut self, node: NodeId, write: &str, paused: &[NodeId]) {
+        assert!(!self.reply_to(node, write).starts_with('-'));
+        paused.iter().for_each(|node| self.world.pause(*node));
+        let text = self.reply_to(node, write);
+        assert!(text.starts_with("-UNKNOWN"), "{write}: {text}");
+    }
+
+    /// As a client that follows the manual. It reads under the lease if it may.
+    fn first_answer(&mut self, node: NodeId, key: &str) -> ClientResult {
+        let mut answers = (0..200).map(|_| {
+            let conn = self.world.connect();
+            let asked = self.ask(node, conn, key, &Command::Get, PATIENCE);
+            self.answer(asked, 6_000)
+        });
+        answers.find(replied).flatten().expect("an answer")
+    }
+
+    fn stays(&mut self, node: NodeId, key: &str, first: &ClientResult) -> bool {
+        self.run(3_000);
+        self.first_answer(node, key) == *first
+    }
+}
+
+/// Shard 3 has a copy of the script, and its only node is paused. Returns the gateway, which leads shard 0, and that node.
+fn with_paused_script(seed: u64) -> (Scenario, NodeId, NodeId) {
+    let mut s = cluster(Options { seed, nodes: 4, replication: 1, ..Options::default() });
+    let (node, paused) = (s.leader(), s.world.leader(ShardId(3)).unwrap());
+    s.lose(node, UNDECLARED, &[paused]);
+    (s, node, paused)
+}
+
+#[test]
+fn the_first_read_after_a_pause_of_the_majority_is_final() {
+    for (write, key) in
+        [("incr a", "a"), ("incr a; incr b", "b"), ("eval redis.call('incr','d') 2 a d", "d"), (UNDECLARED, "b")]
+    {
+        let holds = |seed| {
+            let mut s = cluster(Options { seed, ..Options::default() });
+            let node = s.others(s.world.leader(ShardId(3)).unwrap())[seed as usize % 2];
+            let paused = s.others(node);
+            s.lose(node, write, &paused);
+            paused.into_iter().for_each(|node| s.world.resume(node));
+            let first = s.first_answer(node, key);
+            s.stays(node, key, &first)
+        };
+        assert!((1..=6).all(holds), "{write}");
+    }
+}
+
+#[test]
+fn a_read_waits_for_a_write_that_slow_disks_have_not_committed() {
+    finds(Mutant::ReadBeforeUnknownWrite, |seed| {
+        let mut s = cluster(Options { seed, durable: 1_000, ..Options::default() });
+        let node = NodeId(1 + seed % 3);
+        assert_eq!(s.reply_to(node, "incr a"), ":1");
+        // The leader can still answer reads.
+        s.world.conditions.persist = Some((3_500 * MS, 3_500 * MS));
+        let write = s.begin(node, "incr a");
+        s.run(100);
+        s.world.conditions.persist = None;
+        assert!(s.text_of(write).starts_with("-UNKNOWN"));
+        let read = s.begin(node, "get a");
+        let first = s.text_of(read);
+        s.run(3_000);
+        s.reply_to(node, "get a") == first
+    });
+}
+
+#[test]
+fn a_healthy_shard_answers_at_once_and_then_refuses_the_script() {
+    for mutant in [Mutant::FenceIgnored, Mutant::LeaseBeforeUnknownWrite] {
+        finds(mutant, |seed| {
+            let (mut s, node, paused) = with_paused_script(seed);
+            let began = s.world.now();
+            let first = s.first_answer(node, "b");
+            assert!(s.world.now() - began <= 100 * MS);
+            assert_eq!(s.reply_to(node, "incr c"), ":1");
+            s.world.resume(paused);
+            s.stays(node, "b", &first)
+        });
+    }
+}
+
+#[test]
+fn a_fence_follows_its_slots_through_a_split() {
+    finds(Mutant::ChildForgetsFences, |seed| {
+        let mut s = cluster(Options { seed, nodes: 4, replication: 1, ..Options::default() });
+        let (node, coordinator) = (s.leader(), s.world.leader(ShardId(3)).unwrap());
+        assert_eq!(s.reply_to(node, "incr a"), ":1");
+        // A split needs all leaders, so the script waits in the network.
+        s.world.conditions.lags.insert((node, coordinator), 4_000 * MS);
+        let script = s.begin(node, UNDECLARED);
+        s.run(5);
+        s.world.conditions.lags.clear();
+        assert!(s.text_of(script).starts_with("-UNKNOWN"));
+        let first = s.first_answer(node, "b");
+        s.world.reshape(node, Change::Split(SHARD, Slot(100)));
+        s.wait(500, "the split", |world| has_shards(world, 5));
+        s.stays(node, "b", &first)
+    });
+}
+
+#[test]
+fn only_the_keys_of_a_plain_write_wait_and_fences_end_with_their_writes() {
+    let (mut s, node, paused) = with_paused_script(1);
+    s.first_answer(node, "b");
+    let fences = |s: &Scenario| s.replica(node).unwrap().machine().data().unwrap().terms_for(ShardId(3)).1.len();
+    assert!(fences(&s) > 0);
+    s.world.resume(paused);
+    s.run(3_000);
+    assert_eq!(fences(&s), 0);
+
+    s.lose(node, "incr a", &[paused]);
+    let view = s.world.host(node).unwrap().view();
+    assert_eq!(Vec::from_iter(view.shards.iter().map(|shard| shard.has_unknown_write)), [false, false, false, true]);
+    assert!(s.reply_to(node, "get a").contains("not executed"));
+    s.world.resume(paused);
+    s.run(3_000);
+    assert!(s.world.host(node).unwrap().view().shards.iter().all(|shard| !shard.has_unknown_write));
+}
