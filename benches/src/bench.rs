@@ -2,8 +2,8 @@
 
 use crate::findings::Findings;
 use crate::{
-    cache, failover, flood, import, json, large, long, machines, memory, peers, queues, remote, scale, search, shards,
-    soak, split, stages, switch, threads, wide, work,
+    cache, failover, flood, import, json, large, long, machines, memory, overload, peers, queues, remote, scale,
+    search, shards, soak, split, stages, switch, threads, wide, work,
 };
 use crema_tests::process::Result;
 
@@ -17,6 +17,8 @@ pub(crate) enum Bench {
     Shards(shards::Args),
     /// Throughput of 3 to 9 nodes with equal processor quotas, next to Redis Cluster. Needs root.
     Machines(machines::Args),
+    /// Throughput, latency and errors with up to fifty times the clients that fill the cluster, next to Redis. Needs root.
+    Overload(overload::Args),
     /// Writes by the numbers of shards and threads: their rate, and the time of the busiest thread.
     Threads(threads::Args),
     /// Longest pause after one node ends.
@@ -64,6 +66,7 @@ impl Bench {
             Bench::Cache(args) => cache::run(args),
             Bench::Shards(args) => shards::run(args),
             Bench::Machines(args) => machines::run(args),
+            Bench::Overload(args) => overload::run(args),
             Bench::Threads(args) => threads::run(args).map(nothing),
             Bench::Failover(args) => failover::run(args),
             Bench::Memory(args) => memory::run(args),

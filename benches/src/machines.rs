@@ -6,7 +6,6 @@
 //!
 //! Pipelines, and later the cluster clients, first run until the automatic rules have followed them.
 
-mod quota;
 mod redis_cluster;
 mod tasks;
 
@@ -16,12 +15,12 @@ use crate::leaders::leaders_at;
 use crate::load::{self, Operation, Plan, Target};
 use crate::plot::{self, Column, Panel, short};
 use crate::programs::{crema_and_machine, required};
+use crate::quota::{Controller, Machine};
 use crate::stats::median;
 use crema_tests::process::cluster::AUTO_SHARDS;
 use crema_tests::process::ports::{MAX_NODES, Use};
 use crema_tests::process::{Cluster, Context, Keeps, Result};
 use indicatif::ProgressBar;
-use quota::{Controller, Machine};
 use redis_cluster::RedisCluster;
 use serde_json::json;
 use std::collections::BTreeMap;

@@ -27,7 +27,7 @@ enum Form {
 }
 
 /// In the order of the page.
-pub(super) const SECTIONS: [Section; 11] = [
+pub(super) const SECTIONS: [Section; 12] = [
     Section {
         name: "peers",
         flags: "--only crema,redis,valkey --seconds 3 --rounds 10",
@@ -45,6 +45,12 @@ pub(super) const SECTIONS: [Section; 11] = [
         flags: "--nodes 3,5,7,9 --seconds 1",
         quick_flags: "--nodes 3 --systems fixed,redis --seconds 1 --rounds 1",
         form: Form::Plot("Rate by the number of nodes"),
+    },
+    Section {
+        name: "overload",
+        flags: "--seconds 5",
+        quick_flags: "--clients 3,15 --systems memory,redis --loads scripts --seconds 1",
+        form: Form::Plot("Rate and latency by the number of clients"),
     },
     Section {
         name: "shards",

@@ -10,13 +10,13 @@ const QUOTA_US: u32 = 1_000;
 
 /// Where this system has its controller for processors.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Controller {
+pub(crate) enum Controller {
     V1(PathBuf),
     V2(PathBuf),
 }
 
 impl Controller {
-    pub(super) fn find() -> Result<Controller> {
+    pub(crate) fn find() -> Result<Controller> {
         Controller::below(Path::new(MOUNT))
     }
 
@@ -34,15 +34,14 @@ impl Controller {
         }
     }
 
-    /// The files that set a quota, with their contents. `None` removes it.
-    fn settings(&self, cores: Option<f64>) -> Vec<(&'static str, String)> {
-        let period = cores.map(|cores| (f64::from(QUOTA_US) / cores).round().to_string());
-        match (self, period) {
-            (Controller::V1(_), Some(period)) => {
-                vec![("cpu.cfs_period_us", period), ("cpu.cfs_quota_us", QUOTA_US.to_string())]
+    /// The files that set a quota of so many microseconds in each period, with their contents. `None` removes it.
+    fn settings(&self, quota_and_period: Option<(u32, u32)>) -> Vec<(&'static str, String)> {
+        match (self, quota_and_period) {
+            (Controller::V1(_), Some((quota, period))) => {
+                vec![("cpu.cfs_period_us", period.to_string()), ("cpu.cfs_quota_us", quota.to_string())]
             }
             (Controller::V1(_), None) => vec![("cpu.cfs_quota_us", "-1".to_owned())],
-            (Controller::V2(_), Some(period)) => vec![("cpu.max", format!("{QUOTA_US} {period}"))],
+            (Controller::V2(_), Some((quota, period))) => vec![("cpu.max", format!("{quota} {period}"))],
             (Controller::V2(_), None) => vec![("cpu.max", "max".to_owned())],
         }
     }
@@ -50,13 +49,13 @@ impl Controller {
 
 /// Some processes that share one quota. Drop it after they have ended.
 #[derive(Debug)]
-pub(super) struct Machine {
+pub(crate) struct Machine {
     controller: Controller,
     path: PathBuf,
 }
 
 impl Machine {
-    pub(super) fn of(controller: &Controller, pids: &[u32]) -> Result<Machine> {
+    pub(crate) fn of(controller: &Controller, pids: &[u32]) -> Result<Machine> {
         static NEXT: AtomicU32 = AtomicU32::new(0);
         let (Controller::V1(root) | Controller::V2(root)) = controller;
         let path = root.join(format!("crema-benches-{}-{}", std::process::id(), NEXT.fetch_add(1, Relaxed)));
@@ -66,8 +65,18 @@ impl Machine {
         Ok(machine)
     }
 
-    pub(super) fn limit(&self, cores: Option<f64>) -> Result<()> {
-        self.controller.settings(cores).iter().try_for_each(|(file, text)| self.write(file, text))
+    /// With the shortest pauses. `None` removes the quota.
+    pub(crate) fn limit(&self, cores: Option<f64>) -> Result<()> {
+        self.set(cores.map(|cores| (QUOTA_US, (f64::from(QUOTA_US) / cores).round() as u32)))
+    }
+
+    /// The processes pause for the rest of each period.
+    pub(crate) fn limit_in(&self, period: std::time::Duration, cores: f64) -> Result<()> {
+        self.set(Some((period.mul_f64(cores).as_micros() as u32, period.as_micros() as u32)))
+    }
+
+    fn set(&self, quota_and_period: Option<(u32, u32)>) -> Result<()> {
+        self.controller.settings(quota_and_period).iter().try_for_each(|(file, text)| self.write(file, text))
     }
 
     fn write(&self, file: &str, text: &str) -> Result<()> {
@@ -100,12 +109,12 @@ mod tests {
         let first = Controller::below(mount).unwrap();
         assert_eq!(first, Controller::V1(mount.join("cpu")));
         let settings = [("cpu.cfs_period_us", "8333".to_owned()), ("cpu.cfs_quota_us", "1000".to_owned())];
-        assert_eq!(first.settings(Some(0.12)), settings);
+        assert_eq!(first.settings(Some((1_000, 8_333))), settings);
 
         std::fs::write(mount.join("cgroup.subtree_control"), "cpuset cpu memory\n").unwrap();
         let second = Controller::below(mount).unwrap();
         assert_eq!(second, Controller::V2(mount.to_owned()));
-        assert_eq!(second.settings(Some(0.1)), [("cpu.max", "1000 10000".to_owned())]);
+        assert_eq!(second.settings(Some((1_000, 10_000))), [("cpu.max", "1000 10000".to_owned())]);
         assert_eq!(second.settings(None), [("cpu.max", "max".to_owned())]);
     }
 }
