@@ -683,7 +683,7 @@ fn examples() -> Examples {
     let mut with_fences = machine();
     let fences = crema_core::operation::fences::SetFences { slot: Slot(300), process: 300, list: FENCE_LIST };
     with_fences.apply(LogIndex(304), &batch(&[(tag, &[fences.into()])])).expect("a valid entry");
-    assert_eq!(with_fences.terms_for(SHARD).1, [(300, FENCED)]);
+    assert_eq!(with_fences.clock_and_fences_for(SHARD).1, [(300, FENCED)]);
     let machines = [
         ("with fences", with_fences),
         ("with offers", offers::with_offers()),

@@ -15,8 +15,11 @@ pub enum CacheError {
         /// The reason.
         reason: String,
     },
-    /// A write may have been executed, or may still be. Read the value before you retry.
-    #[error("outcome unknown: the operation may or may not have been executed, now or later: read before you retry")]
+    /// A write may have been executed, or may still be. An embedded node answers a later read only when that is certain.
+    /// A connected handle needs the recipe in `docs/guarantees.md`.
+    #[error(
+        "outcome unknown: the operation may or may not have been executed, now or later: at the same node, read before you retry"
+    )]
     OutcomeUnknown,
     /// Not executed, because the memory for data is full. Delete keys, raise [`crate::CacheConfig::with_max_memory`],
     /// or allow eviction.

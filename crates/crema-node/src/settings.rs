@@ -184,7 +184,7 @@ macro_rules! settings { ($define:ident) => { $define! {
     /// Allows addresses that are not loopback without cluster keys or a password. Logs a warning at each start.
     insecure: bool = false { SECURITY, env = "CREMA_INSECURE", flag = "BOOL", alone = "true" };
 
-    /// A command fails if it is not complete after this many milliseconds, 10 to 600000.
+    /// A command fails if its shard answers nothing for this many milliseconds, 10 to 600000.
     request_deadline_ms: u64 = 5000 { REQUESTS, env = "CREMA_REQUEST_DEADLINE_MS", flag = "MS", between(10, 600_000) }
         => request_deadline: Duration = Duration::from_millis(request_deadline_ms);
 

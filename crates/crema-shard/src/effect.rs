@@ -468,7 +468,7 @@ pub struct Effects {
     pub jobs: Vec<(JobId, Job)>,
     /// Other work for such threads. Report each with [`crate::Input::TaskDone`].
     pub tasks: Vec<(TaskId, Runner)>,
-    /// Requests that were slow themselves. Their completions follow.
+    /// Requests that were slow themselves. They may still run.
     pub worked: Vec<(ConnId, Work)>,
     /// The requests of these connections wait for others, or for long work. Their deadlines have moved, at most to these times.
     pub postponed: Vec<(ConnId, MonoTime)>,

@@ -230,7 +230,7 @@ pub struct ClientRequest {
     /// Bytes of each shard's reply to a read that the client's account already counts. The gateway reserves memory for
     /// larger replies, see [`crate::memory`].
     pub room: u32,
-    /// No attempt starts after this time, within a tick. The result is then `NotApplied` or `Unknown`.
+    /// Progress of the shard and long work postpone it. Within a tick after it, the result is `NotApplied` or `Unknown`.
     pub deadline: MonoTime,
     /// The epoch of the view by which its keys are in one shard, or by which it may follow other requests without
     /// waiting. [`ANY_EPOCH`] if it relies on no view.

@@ -30,7 +30,7 @@ pub struct Timing {
     pub ask_again: Duration,
     /// A leader stops a script after this time. Nodes may differ in it.
     pub script_limit: Duration,
-    /// If set, a script that has started may run for this time instead.
+    /// Set by `busy-reply-threshold`. It replaces that limit for a script that has started.
     pub script_run_limit: Option<Duration>,
     /// A script that keeps working through data may run for this time. Nodes may differ in it.
     pub long_script_limit: Duration,

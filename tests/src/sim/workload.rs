@@ -4,7 +4,7 @@
 //! register in another database is alone there, so that the database can be flushed.
 
 use super::caches::{Caches, Turn};
-use super::check::settled::{self, Claims, Gateway};
+use super::check::settled::{self, CheckedPlaces, Gateway};
 use super::judge::OWN;
 use super::limits::Limits;
 use super::model::{Command, Ended, Half, Record, Value};
@@ -85,7 +85,7 @@ pub struct Workload {
     used: Vec<u32>,
     held: BTreeMap<String, Value>,
     history: Vec<Record>,
-    claims: Claims,
+    claims: CheckedPlaces,
     /// Of the writes in the history.
     gateways: BTreeMap<usize, Gateway>,
     open: BTreeMap<(ConnId, Token), usize>,
@@ -163,7 +163,7 @@ impl Workload {
             held: BTreeMap::new(),
             keys,
             history: Vec::new(),
-            claims: Claims::default(),
+            claims: CheckedPlaces::default(),
             gateways: BTreeMap::new(),
             open: BTreeMap::new(),
             watched: BTreeMap::new(),

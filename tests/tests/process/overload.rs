@@ -3,7 +3,7 @@
 use crate::{REPLY, client, dialogue, expect_problem, shown};
 use crema_tests::process::ports::Use;
 use crema_tests::process::resp::{Client, Value, encode};
-use crema_tests::process::{Cluster, Keeps, http, turn};
+use crema_tests::process::{Cluster, Keeps, http, turn, turn_alone};
 use rustix::process::Signal;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
@@ -33,7 +33,7 @@ fn words(line: &[&str]) -> Vec<String> {
 
 #[test]
 fn scripts_for_three_times_the_deadline_all_succeed_and_the_page_shows_the_overload() {
-    let _turn = turn().unwrap();
+    let _turn = turn_alone().unwrap();
     let cluster = Cluster::ready(3, 1).unwrap();
     let mut clients =
         Vec::from_iter((0..30).map(|n| Client::connect(cluster.addr(n % 3 + 1, Use::Redis), 4 * REPLY).unwrap()));
@@ -86,7 +86,7 @@ fn a_long_script_is_named_and_its_waiting_writes_are_not() {
 
 #[test]
 fn many_clients_that_ask_for_the_commands_cause_no_election() {
-    let _turn = turn().unwrap();
+    let _turn = turn_alone().unwrap();
     let cluster = Cluster::ready_keeping(Keeps::Memory, 3, 4, &["--threads=1"]).unwrap();
     let terms = cluster.settled_terms(1).unwrap();
     let mut clients = Vec::from_iter((0..360).map(|n| client(&cluster, n % 3 + 1)));

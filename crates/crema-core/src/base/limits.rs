@@ -49,7 +49,7 @@ pub const SESSION_WINDOW: usize = 1024;
 pub const SESSION_KEPT_BYTES: usize = 1024 * 1024;
 /// An idle session may keep so many bytes of replies. Before cluster version 8, no session keeps more.
 pub const IDLE_SESSION_BYTES: usize = 64 * 1024;
-/// The replies of a session expire when it was not used for so long. That is longer than any deadline of a request.
+/// The replies of a session expire when it was not used for so long. That is longer than the largest `request_deadline_ms`.
 pub const SESSION_REPLY_MS: u64 = 11 * 60 * 1000;
 /// Most work of a plain request, in units of about 16 ns: a little more than a tenth of a second.
 pub const PLAIN_WORK: usize = 8 * 1024 * 1024;

@@ -91,8 +91,7 @@ impl JobRequest {
     pub fn named_slots(ops: &[u8], mut show: impl FnMut(SlotRange)) -> bool {
         let Ok(ops) = OpsRef::trusted(ops) else { return false };
         if let Some(Op::Run(run)) = ops.iter().next() {
-            // Each of its commands has one shard.
-            Effects(run.ops).iter().filter_map(|op| op.slot()).map(SlotRange::only).for_each(show);
+            Effects(run.ops).iter().flat_map(|op| op.extent()).for_each(show);
             return false;
         }
         let mut ranges = Vec::new();

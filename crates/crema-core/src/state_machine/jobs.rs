@@ -71,7 +71,10 @@ impl StateMachine {
 
     /// What the transactions of a coordinator must respect here: the time of the last script that has asked for one, and
     /// the fences.
-    pub fn terms_for(&self, coordinator: crate::ShardId) -> (ScriptClock, Vec<crate::extras::fences::Fence>) {
+    pub fn clock_and_fences_for(
+        &self,
+        coordinator: crate::ShardId,
+    ) -> (ScriptClock, Vec<crate::extras::fences::Fence>) {
         (self.extras.script_clock, self.extras.fences.against(coordinator).collect())
     }
 

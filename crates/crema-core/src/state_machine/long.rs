@@ -78,13 +78,11 @@ pub struct Unfinished {
 }
 
 impl Unfinished {
-    /// The write for which it waits, if that belongs to a session.
+    /// Its index, and the position of the write for which it waits, if that belongs to a session.
     #[inline]
-    pub fn write(&self) -> Option<SessionTag> {
-        match self.wait {
-            Wait::Running(tag, _) | Wait::Merging(tag, ..) => tag,
-            Wait::Joining(_) | Wait::Shifting(..) => None,
-        }
+    pub fn write(&self) -> Option<(LogIndex, usize)> {
+        let is_of_session = matches!(self.wait, Wait::Running(Some(_), _) | Wait::Merging(Some(_), ..));
+        is_of_session.then_some((self.current.index, self.current.result.outcomes.len()))
     }
 
     pub(super) fn is_merging(&self) -> bool {

@@ -3,6 +3,7 @@
 pub use super::inputs::{ClientInput, Stopped};
 pub use super::outbox::Outbox;
 
+use super::longest_wait::LongestWait;
 use crate::clock::NodeClock;
 use crate::driver::{Input, Inputs};
 use arc_swap::ArcSwap;
@@ -119,13 +120,32 @@ pub struct Client {
     memory: Arc<Ledger>,
     closed: Arc<ClosedConns>,
     clock: NodeClock,
+    pub(crate) longest_wait: Arc<LongestWait>,
+    /// See [`Client::urgent`].
+    is_urgent: bool,
 }
 
 impl Client {
     /// `memory` counts what the connections hold.
     pub fn new(inputs: Inputs, view: Arc<ArcSwap<RoutingView>>, memory: Arc<Ledger>) -> Self {
         let (next_conn, closed) = (Arc::new(AtomicU64::new(1)), Arc::default());
-        Client { inputs, view, next_conn, memory, closed, clock: NodeClock::System }
+        Client {
+            inputs,
+            view,
+            next_conn,
+            memory,
+            closed,
+            clock: NodeClock::System,
+            longest_wait: Arc::default(),
+            is_urgent: false,
+        }
+    }
+    /// For requests that others wait for. They pass those of clients.
+    pub(crate) fn urgent(&self) -> Client {
+        Client { is_urgent: true, ..self.clone() }
+    }
+    async fn send(&self, input: ClientInput) -> Result<(), Stopped> {
+        self.inputs.send_async(if self.is_urgent { Input::UrgentClient(input) } else { Input::Client(input) }).await
     }
     /// For a simulated node, whose connections get numbers from `first_conn`.
     #[cfg(feature = "sim")]
@@ -180,11 +200,11 @@ impl Client {
         let id = ConnId(self.next_conn.fetch_add(1, Ordering::Relaxed));
         let outbox = Arc::new(Outbox::new(self.memory.open()));
         outbox.account().wake_with(Arc::new(TurnWaker(Arc::downgrade(&outbox), self.inputs.clone())).into());
-        self.inputs.send_async(Input::Client(ClientInput::Open(id, outbox.clone()))).await?;
+        self.send(ClientInput::Open(id, outbox.clone())).await?;
         Ok(OpenConn { id, outbox, client: self.clone() })
     }
     /// Waits while the driver's queue is full.
     pub async fn submit(&self, requests: Vec<ClientRequest>) -> Result<(), Stopped> {
-        self.inputs.send_async(Input::Client(ClientInput::Requests(requests))).await
+        self.send(ClientInput::Requests(requests)).await
     }
 }

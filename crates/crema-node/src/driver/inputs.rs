@@ -20,6 +20,8 @@ use tokio::sync::{Notify, oneshot};
 pub enum Input {
     /// From clients.
     Client(ClientInput),
+    /// The same, but it never waits in the backlog.
+    UrgentClient(ClientInput),
     /// From other nodes.
     Peers(PeerBatch),
     /// [`super::storage`] has new results, or has failed.

@@ -3,7 +3,7 @@
 //!
 //! ```text
 //!   clients, peers, gossip, admin --Input--> bounded channel
-//!                                                 |  one round: 1 ms for clients, and 1 ms for all others
+//!                                                 |  one round: 1 ms each for clients, their ends, and all others
 //!                                                 v
 //!      Host::handle each -> Tick if due -> poll <-> Persisted, until there are no more effects
 //!                                                 |
@@ -54,6 +54,7 @@ mod handle;
 pub mod host;
 mod inputs;
 mod led;
+pub(crate) mod longest_wait;
 mod outbox;
 pub mod recording;
 pub(crate) mod reshape;
@@ -73,7 +74,7 @@ pub const INPUT_QUEUE: usize = 4 * 1024;
 const ROUND_INPUTS: usize = 1024;
 /// After a round with so many inputs, the next one begins with a second look at the sockets.
 const BUSY_INPUTS: usize = 3;
-/// A round takes no further inputs after this time.
+/// A round takes each kind of inputs for so long.
 const ROUND_TIME: Duration = Duration::from_millis(1);
 /// Remaining work starts the next round immediately.
 const ROUND_POLLS: usize = 64;
@@ -202,7 +203,9 @@ impl Driver {
         let client = Client::new(sender.clone(), view.clone(), memory.clone());
         let looper = Loop::new(host, peers, (sender.clone(), inputs), events.clone(), new_engine, memory)?;
         let apply_threads = Some(apply_threads::ApplyThreads::new(apply_threads, sender.clone(), looper.stats.clone()));
-        let looper = Loop { apply_threads, storage, view, on_view, closed: client.closed().clone(), ..looper };
+        let (closed, backlog) =
+            (client.closed().clone(), client_backlog::ClientBacklog::new(client.longest_wait.clone()));
+        let looper = Loop { apply_threads, storage, view, on_view, closed, backlog, ..looper };
         let (feed, stats) = (looper.led.clone(), looper.stats.clone());
         let led = LedReceiver { feed: feed.clone() };
         let wake = sender.wake.clone();
@@ -458,12 +461,9 @@ impl<E: HostInterface> Loop<E> {
     fn take_backlog(&mut self) -> usize {
         self.report_closed();
         let (began, mut taken) = (clock::mono(), 0);
+        self.backlog
+            .postpone(began, |conn, deadline| _ = self.conns.get(&conn).inspect(|open| open.outbox.postpone(deadline)));
         while let Some(input) = self.backlog.pop(clock::mono()) {
-            if let ClientInput::Requests(requests) = &input
-                && let Some((open, last)) = requests.last().and_then(|last| Some((self.conns.get(&last.conn)?, last)))
-            {
-                open.outbox.postpone(last.deadline);
-            }
             let now = clock::now();
             self.input(now, Input::Client(input));
             taken += 1;
@@ -521,6 +521,7 @@ impl<E: HostInterface> Loop<E> {
                 }
             }
             Input::Client(ClientInput::Closed) => self.drop_closed(),
+            Input::UrgentClient(input) => self.input(now, Input::Client(input)),
             Input::Peers(mut batch) => {
                 for event in batch.events.drain(..) {
                     self.peer_event(now, event);
@@ -555,7 +556,9 @@ impl<E: HostInterface> Loop<E> {
             Input::Measured(measured) => self.host.handle(now, HostInput::Measured(measured)),
             Input::Finalize(version) => self.host.handle(now, HostInput::Finalize(version)),
             Input::Status(reply) => {
-                let _ = reply.send(self.host.status());
+                let status = self.host.status();
+                let queue_delay = status.queue_delay.max(self.backlog.longest_wait.at(now.mono));
+                let _ = reply.send(HostStatus { queue_delay, ..status });
             }
             Input::Recover(Recover { accept_data_loss, stopped }, reply) => {
                 self.last_request_id += 1;

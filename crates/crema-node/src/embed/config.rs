@@ -101,7 +101,8 @@ impl CacheConfig {
         self.multiraft.replicas = replicas;
         self
     }
-    /// Timeout of an operation, 10 ms to 10 min, by default 5 s.
+    /// An operation fails if its shard answers nothing for this time: 10 ms to 10 min, by default 5 s. Under overload, it
+    /// waits longer.
     pub fn with_request_deadline(mut self, deadline: Duration) -> Self {
         self.node.request_deadline = deadline;
         self

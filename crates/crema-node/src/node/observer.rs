@@ -37,7 +37,7 @@ const REPEATED_EVENTS: usize = 20;
 /// A pause of the node, or a sync of its disk, is a problem from this length on.
 const LONG_DELAY: Duration = Duration::from_secs(1);
 /// A node is overloaded while requests wait so long for their turns.
-const LONG_QUEUE_DELAY: Duration = Duration::from_millis(250);
+const OVERLOAD_DELAY: Duration = Duration::from_millis(250);
 /// A replica lags if it lacks an entry that was committed so long ago.
 const LONG_LAG: Duration = Duration::from_secs(5);
 /// A move, split or merge is a problem after this time.
@@ -117,7 +117,7 @@ fn of_abandoned_import(status: &HostStatus, node: NodeId, now: Now) -> Option<Fi
 fn of_overload(status: &HostStatus, node: NodeId) -> Option<Finding> {
     let seconds = status.queue_delay.as_secs_f64();
     let what = format!("Node {node} gets more commands than the shards can serve. They wait for up to {seconds:.1} s.");
-    (status.queue_delay >= LONG_QUEUE_DELAY).then(|| problems::OVERLOAD.found(node, what))
+    (status.queue_delay >= OVERLOAD_DELAY).then(|| problems::OVERLOAD.found(node, what))
 }
 
 struct Observer {
@@ -448,7 +448,7 @@ impl Observer {
             own.lag = own.lag.filter(|(behind, _)| *behind != node && is_live(view, *behind));
             worst_lag = worst_lag.max(self.state.shards.entry(shard).or_default().lag(&own, now));
             full += usize::from(own.leads && own.is_full);
-            // Later, the node of its client reports it.
+            // From cluster version 18 on, the node of its client reports it.
             if own.is_busy_with_script && view.cluster_version < crema_core::version::PROGRESS_VERSION {
                 let what = format!("A script stopped the writes of shard {shard} for more than a second.");
                 findings.push(problems::LONG_SCRIPT.found(node, what));

@@ -148,20 +148,23 @@ impl Lane {
         let mut sweep = tokio::time::interval(Duration::from_secs(1));
         sweep.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let (mut done, mut ready, mut reservations) = (Vec::new(), Vec::new(), Vec::new());
+        let mut swept_at = client.mono();
         loop {
             tokio::select! {
                 // A fixed order, so that a simulation can be repeated. The rarest event comes first.
                 biased;
                 _ = sweep.tick() => {
-                    if client.mono() > outbox.postponed().after(OVERDUE_AFTER) {
-                        self.lock().waiting.drop_overdue(client.mono());
+                    // After a pause of the whole process, the driver gets time to answer.
+                    let before = std::mem::replace(&mut swept_at, client.mono());
+                    if before > outbox.postponed().after(OVERDUE_AFTER) {
+                        self.lock().waiting.drop_overdue(before);
                     }
                 }
                 () = self.wake.notified() => {}
                 () = outbox.ready() => {}
             }
             outbox.take(&mut done, &mut reservations);
-            if done.iter().any(|(_, result)| matches!(result, ClientResult::Reply(_))) {
+            if done.iter().any(|(_, result)| matches!(result, ClientResult::Reply(reply) if !reply.is_drop())) {
                 progress.note(client.mono());
             }
             {

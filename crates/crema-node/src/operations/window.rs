@@ -62,12 +62,15 @@ impl Window {
         if let Ok(units) = self.free.clone().try_acquire_many_owned(count) {
             return Ok((Permit { bytes, _units: Some(units) }, deadline));
         }
-        let mut waiting = std::pin::pin!(self.free.clone().acquire_many_owned(count));
+        let (mut waiting, since) = (std::pin::pin!(self.free.clone().acquire_many_owned(count)), client.mono());
         loop {
             let units = tokio::time::timeout(deadline.since(client.mono()), &mut waiting).await;
             deadline = deadline.max(MonoTime(self.progress.0.load(Relaxed)).after(patience));
             match units {
-                Ok(Ok(units)) => return Ok((Permit { bytes, _units: Some(units) }, deadline)),
+                Ok(Ok(units)) => {
+                    client.longest_wait.note(since, client.mono());
+                    return Ok((Permit { bytes, _units: Some(units) }, deadline));
+                }
                 Err(_) if client.mono() < deadline => {}
                 _ => {
                     return Err(CacheError::NotApplied {

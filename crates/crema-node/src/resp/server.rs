@@ -279,8 +279,8 @@ impl Acceptor {
         let task = match &self.others {
             Some(others) if self.tasks.len() >= MAX_SHARED => self.tasks.spawn_on(connection, others),
             Some(_) => {
-                let share = self.front.core_share.clone();
-                self.tasks.spawn(async move { share.run(Box::pin(connection)).await })
+                let (share, longest_wait) = (self.front.core_share.clone(), self.client.longest_wait.clone());
+                self.tasks.spawn(async move { share.run(Box::pin(connection), &longest_wait).await })
             }
             None => self.tasks.spawn(connection),
         };

@@ -3,6 +3,7 @@
 //! When they have used a [`SLICE`], they wait in a queue, until the runtime has looked at its sockets and timers, and has
 //! run the driver and the links.
 
+use crate::driver::longest_wait::LongestWait;
 use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -29,18 +30,20 @@ impl ThreadShare {
     }
 
     /// Runs the work of one connection within the share.
-    pub(crate) async fn run(&self, work: impl Future<Output = ()>) {
-        let (mut work, mut has_waited_in) = (pin!(work), None);
+    pub(crate) async fn run(&self, work: impl Future<Output = ()>, longest_wait: &LongestWait) {
+        let (mut work, mut has_waited_in, mut waits_since) = (pin!(work), None, None);
         poll_fn(|cx| {
             let mut slice = self.slice();
             if slice.used >= SLICE {
                 if has_waited_in.replace(slice.number) != Some(slice.number) {
                     slice.waiting.push(cx.waker().clone());
                 }
+                waits_since.get_or_insert_with(crate::clock::mono);
                 return Poll::Pending;
             }
             drop(slice);
             let began = crate::clock::mono();
+            waits_since.take().into_iter().for_each(|since| longest_wait.note(since, began));
             let polled = work.as_mut().poll(cx);
             self.count(crate::clock::mono().since(began));
             polled
@@ -87,7 +90,7 @@ mod tests {
                     tokio::task::yield_now().await;
                 }
             };
-            connections.spawn(async move { share.run(work).await });
+            connections.spawn(async move { share.run(work, &LongestWait::default()).await });
         }
         let mut seen = 0;
         while seen < 40 {

@@ -107,7 +107,7 @@ impl Questions {
         if let Some(reply) = self.answers.get(&request) {
             return Some(reply.clone());
         }
-        let reply = within(PATIENCE + DRIVER_DELAY, must_stop, answer(driver, request.clone()))??;
+        let reply = within(PATIENCE + DRIVER_DELAY, must_stop, answer(&driver.urgent(), request.clone()))??;
         // A list can be long.
         if matches!(reply, Reply::Int(_)) && request.len() <= 1024 {
             self.answers.insert(request, reply.clone());

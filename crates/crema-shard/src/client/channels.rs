@@ -19,6 +19,8 @@ use crema_core::version::LOST_MESSAGE_VERSION;
 use crema_core::{MonoTime, NodeId, Now, Outcome, Reply};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+const RENEWAL: std::time::Duration = std::time::Duration::from_millis(250);
+
 /// The messages on their way from and to this node.
 #[derive(Default)]
 pub(super) struct Channels {
@@ -31,6 +33,9 @@ pub(super) struct Channels {
     /// They wait until the sender has room, and this process [is known](is_known_to_all). Those of clients also wait while
     /// it [is cut off](is_cut_off).
     waiting: VecDeque<(Publisher, Bytes)>,
+    /// When a message last left that queue, and when its deadlines last moved.
+    offered_at: MonoTime,
+    renewed_at: MonoTime,
 }
 
 impl Channels {
@@ -156,6 +161,9 @@ impl Channels {
             && let Some((publisher, request)) =
                 self.waiting.iter().position(may_leave).and_then(|i| self.waiting.remove(i))
         {
+            if !only_logged {
+                self.offered_at = now.mono;
+            }
             self.offer(cx, pubsub, publisher, &request, now);
         }
         self.sender.poll(cx.config.node, rooms, now, &mut cx.requests);
@@ -176,7 +184,25 @@ impl Channels {
         }
     }
 
+    /// The time in a queue that moves does not count for the deadlines.
+    fn renew(&mut self, out: &mut Effects, now: MonoTime) {
+        if now.since(self.renewed_at) < RENEWAL {
+            return;
+        }
+        let (last, mut latest) = (std::mem::replace(&mut self.renewed_at, now), BTreeMap::new());
+        for (publisher, _) in self.waiting.iter_mut().filter(|_| self.offered_at > last) {
+            if let Publisher::Client(.., deadline) | Publisher::Gone(deadline) = publisher {
+                *deadline = deadline.after(now.since(last));
+            }
+            if let Publisher::Client(conn, _, deadline) = *publisher {
+                latest.insert(conn, deadline);
+            }
+        }
+        out.postponed.extend(latest);
+    }
+
     pub(super) fn tick(&mut self, cx: &mut Context, pubsub: &mut PubSub, now: Now) {
+        self.renew(&mut cx.out, now.mono);
         let mut dropped = Vec::new();
         self.waiting.retain(|(publisher, request)| match *publisher {
             Publisher::Client(conn, token, deadline) if deadline <= now.mono => {

@@ -161,8 +161,9 @@ impl Clients {
             self.waits.take_results(now.mono, &mut cx.out);
             self.with_cross_shard_waits(cx, now, CrossShardWaits::take_results);
             any |= self.send_for_waits(cx);
-            if let Some(slots) = self.waits.take_unknown_slots() {
-                self.gateway.set_unknown_waiters(slots);
+            if self.waits.take_unknown_change() | self.cross_shard_waits.take_unknown_change() {
+                self.gateway
+                    .set_unknown_waiters(self.waits.unknown_slots().chain(self.cross_shard_waits.unknown_slots()));
             }
             let of_clients = cx.out.host.results.extract_if(.., |result| result.requester.client().is_some());
             cx.out.completions.extend(of_clients.filter_map(ShardResult::into_completion));
@@ -364,7 +365,7 @@ impl Clients {
     pub(crate) fn end_poll(&mut self, cx: &mut Context, now: Now) {
         self.dispatcher.take_done(&mut cx.out.completions);
         // The shell publishes the view before it passes on the results of this poll.
-        cx.view_stale |= self.gateway.take_hidden_change();
+        cx.view_stale |= self.gateway.take_view_change();
         self.coordinators.end_poll(&self.gateway, now.mono);
     }
 
@@ -432,6 +433,7 @@ impl Clients {
         let earlier = cx.out.postponed.len();
         self.gateway.postpone(shards, cx.config.timing.tick, now.mono, &mut cx.out.postponed);
         self.dispatcher.postpone(&cx.out.postponed[earlier..]);
+        cx.out.postponed.append(&mut self.dispatcher.renewed);
     }
 
     /// Checks the deadlines.
@@ -474,7 +476,7 @@ impl Clients {
 
     /// See [`crate::ShardRoute::has_unknown_write`].
     pub(crate) fn has_unknown_write(&self, route: &crate::ShardRoute) -> bool {
-        self.gateway.hides(route.id, route.range)
+        self.gateway.has_unknown_write(route.id, route.range)
     }
 
     /// See [`Gateway::take_queue_delay`].

@@ -117,7 +117,7 @@ impl Clients {
             self.gateway.allow_replacing();
         }
         if state.cluster_version >= crema_core::version::FENCE_VERSION {
-            self.gateway.settle_unknown_writes(cx.config.process().tracker());
+            self.gateway.remember_unknown_writes(cx.config.process().tracker());
         }
     }
 

@@ -162,7 +162,6 @@ impl Leader {
             None => Some(machine.job(stamp, wall_offset, requests, reserve)),
         };
         let Some(job) = job else { return };
-        self.progress.note(Source::Shard);
         self.scripts.hand_over(group, &self.queues, job, Source::Shard, writes, out);
         commands.into_iter().for_each(|commands| self.scripts.follow(group.last_index(), commands));
     }
@@ -277,7 +276,6 @@ impl Leader {
         );
         let writes = Some(requests.len()).filter(|_| self.queues[batch.source].taken == batch.taken)?;
         let job = make(group, requests)?;
-        self.progress.note(batch.source);
         Some(self.scripts.hand_over(group, &self.queues, job, batch.source, writes, out))
     }
 

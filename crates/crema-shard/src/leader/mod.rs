@@ -298,11 +298,9 @@ impl Leader {
                 for (ticket, outcome) in tickets.iter().zip(outcomes) {
                     let commands = if let Outcome::Reply(reply) = &outcome { reply.commands() } else { 1 };
                     group.counts.writes += u64::from(commands);
-                    if let Outcome::Reply(reply) = &outcome {
+                    if matches!(&outcome, Outcome::Reply(reply) if !reply.is_drop()) {
                         self.progress.note(Source::of(*ticket));
-                        if !reply.is_drop() {
-                            self.scripts.note_progress(Source::of(*ticket));
-                        }
+                        self.scripts.note_progress(Source::of(*ticket));
                     }
                     self.answer(group, *ticket, Answer::Outcome(outcome), now, out);
                 }

@@ -14,7 +14,7 @@ const PERIOD_TICKS: u32 = 5;
 #[derive(Default)]
 pub(super) struct ProgressReports {
     ticks: u32,
-    /// For each queue: whether a write was answered or a job has begun in this period.
+    /// For each queue: whether a write was executed in this period.
     has_moved: [bool; 2],
     /// The first write of each session when the period began.
     first: BTreeMap<(NodeId, Source), Ticket>,

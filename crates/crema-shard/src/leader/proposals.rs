@@ -59,6 +59,10 @@ impl Proposals {
         self.waiting.drain(..).flat_map(|p| p.tickets).collect()
     }
 
+    pub(super) fn ticket(&self, index: u64, position: usize) -> Option<Ticket> {
+        self.waiting.iter().find(|proposal| proposal.index == index)?.tickets.get(position).copied()
+    }
+
     /// The oldest first.
     pub(super) fn tickets(&self) -> impl Iterator<Item = Ticket> {
         self.waiting.iter().flat_map(|proposal| &proposal.tickets).copied()

@@ -246,11 +246,10 @@ impl JobScheduler {
         let runs = |write: &&QueuedWrite| self.refusal_of(group, write, OpError::ScriptsBusy).is_none();
         let first = queues[source].writes().take(writes).filter(runs).find_map(|write| write.script);
         let (since, stop) = (self.clock, job.stop_signal());
-        let deadline = first.map_or(Duration::MAX, |_| match group.raft().timing().script_run_limit {
-            // The last script of a job can start late.
-            Some(limit) => since + YIELD_AGE + limit,
-            None => since + script_limit(group.raft().timing()),
-        });
+        let timing = group.raft().timing();
+        // The last script of a job can start late.
+        let limit = timing.script_run_limit.unwrap_or(script_limit(timing));
+        let deadline = first.map_or(Duration::MAX, |_| since + YIELD_AGE + limit);
         let (allows_large, uploaded) = (job.allows_large(), job.uploaded_bytes());
         let (deadline, is_long) = match job.runs_scripts() {
             // Its work is limited.

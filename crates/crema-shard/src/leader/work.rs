@@ -4,14 +4,13 @@ use super::Leader;
 use crate::effect::Effects;
 use crate::group::Group;
 use crate::input::JobId;
-use crate::message::request_ids::is_write_number;
 use crate::message::{Answer, Ticket};
 use crema_core::version::PROGRESS_VERSION;
-use crema_core::{MonoTime, SessionTag};
+use crema_core::{LogIndex, MonoTime, SessionTag};
 use std::time::Duration;
 
-/// The write of an entry that a worker executes, and since when.
-pub(super) type LongWrite = (SessionTag, MonoTime);
+/// The entry and the position of the write that a worker executes, and since when.
+pub(super) type LongWrite = ((LogIndex, usize), MonoTime);
 
 impl Leader {
     /// A request of the job has worked for so long. It may still run.
@@ -30,11 +29,13 @@ impl Leader {
     #[inline]
     pub(crate) fn time_long_write(&mut self, group: &Group, now: MonoTime, out: &mut Effects) {
         let present = group.data().and_then(|data| data.unfinished()?.write());
-        if self.long_write.map(|(tag, _)| tag) == present {
+        if self.long_write.map(|(write, _)| write) == present {
             return;
         }
-        if let Some((tag, since)) = std::mem::replace(&mut self.long_write, present.map(|tag| (tag, now))) {
-            let ticket = self.proposals.tickets().find(|ticket| is_write_number(ticket.id, tag.seq));
+        if let Some(((index, position), since)) =
+            std::mem::replace(&mut self.long_write, present.map(|write| (write, now)))
+        {
+            let ticket = self.proposals.ticket(index.0, position);
             report(group, ticket, now.since(since), false, out);
         }
     }

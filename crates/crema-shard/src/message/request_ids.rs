@@ -60,11 +60,6 @@ pub(crate) fn is_write(id: u64) -> bool {
     id >> KIND_SHIFT == KIND_WRITE
 }
 
-/// Whether it is a write that begins with this number.
-pub(crate) fn is_write_number(id: u64, seq: crema_core::Seq) -> bool {
-    is_write(id) && distance(id, seq.0) == 0
-}
-
 #[inline]
 pub(crate) fn is_of_cross_shard_session(id: u64) -> bool {
     id & CROSS_SHARD_BIT != 0

@@ -254,7 +254,7 @@ pub enum Answer {
     NeedsLog,
     /// The reply of the write has this size. The session in the gateway's own replica keeps it, too.
     Kept(u64),
-    /// The request has worked for so long. Its reply follows. Needs cluster version 18.
+    /// The request has worked for so long. It may still run. Needs cluster version 18.
     Worked {
         /// In microseconds.
         micros: u64,

@@ -122,7 +122,7 @@ pub enum TxnReport {
 impl TxnReport {
     /// Reports a lock to this coordinator.
     pub(crate) fn locked(locked: LockedShard, machine: &crema_core::StateMachine, coordinator: ShardId) -> TxnReport {
-        let (clock, fences) = machine.terms_for(coordinator);
+        let (clock, fences) = machine.clock_and_fences_for(coordinator);
         match clock == ScriptClock::default() {
             _ if !fences.is_empty() => {
                 TxnReport::LockedWithFences(Box::new(locked), clock, machine.in_doubt().jobs().collect(), fences)

@@ -10,7 +10,7 @@ pub type Gateway = (NodeId, u64);
 
 /// The places in a history that the promise is about.
 #[derive(Debug, Default)]
-pub struct Claims {
+pub struct CheckedPlaces {
     /// The writes that a gateway has reported as unknown.
     pub unknown: Vec<(usize, Gateway)>,
     /// The linearizable reads that name their key.
@@ -37,7 +37,7 @@ fn shows(read: &Record, value: &[u8]) -> Option<bool> {
 }
 
 /// Checks a history in the order of calls.
-pub fn check(history: &[Record], claims: &Claims) -> Result<(), String> {
+pub fn check(history: &[Record], claims: &CheckedPlaces) -> Result<(), String> {
     for (place, gateway) in &claims.unknown {
         let write = &history[*place];
         let Some(value) = value_of(&write.command) else { continue };
@@ -80,7 +80,7 @@ mod tests {
                 record(Command::Get, read_at, Ended::Replied(Reply::Nil)),
                 record(Command::Get, 9, Ended::Replied(Reply::Bulk("v1,".into()))),
             ];
-            let claims = Claims { unknown: vec![(0, (NodeId(1), 1))], reads: [(1, (NodeId(node), 1))].into() };
+            let claims = CheckedPlaces { unknown: vec![(0, (NodeId(1), 1))], reads: [(1, (NodeId(node), 1))].into() };
             assert_eq!(check(&history, &claims).is_ok(), is_right, "{read_at} at node {node}");
         }
     }

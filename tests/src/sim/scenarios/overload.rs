@@ -99,3 +99,13 @@ fn a_shard_without_progress_fails_all_its_requests_in_time_and_delays_no_other()
     assert!(own.iter().all(|(_, id, _)| s.answers.contains_key(id)));
     assert!(s.errors_of(own) > 0);
 }
+
+#[test]
+fn many_endless_scripts_end_within_one_deadline() {
+    let mut s = cluster(1);
+    s.world.conditions.endless_scripts = Some(ShardId(3));
+    let all = s.flood(&s.world.ids(), 100, 1, "eval redis.call('incr','a') 1 a");
+    s.run(5_500);
+    assert!(all.iter().all(|(_, id, _)| s.answers.contains_key(id)));
+    assert_eq!(s.errors_of(all), 300);
+}

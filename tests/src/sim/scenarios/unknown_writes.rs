@@ -1,4 +1,4 @@
-//! After an unknown write, a read at its node tells the truth. See `docs/design/unknown-writes.md`.
+//! After an unknown write, a read at its node waits until it has run or never can. See `docs/design/unknown-writes.md`.
 //!
 //! Of four shards, b is in shard 0, c in 1, d in 2, and a in 3.
 
@@ -72,21 +72,23 @@ fn the_first_read_after_a_pause_of_the_majority_is_final() {
 
 #[test]
 fn a_read_waits_for_a_write_that_slow_disks_have_not_committed() {
-    finds(Mutant::ReadBeforeUnknownWrite, |seed| {
-        let mut s = cluster(Options { seed, durable: 1_000, ..Options::default() });
-        let node = NodeId(1 + seed % 3);
-        assert_eq!(s.reply_to(node, "incr a"), ":1");
-        // The leader can still answer reads.
-        s.world.conditions.persist = Some((3_500 * MS, 3_500 * MS));
-        let write = s.begin(node, "incr a");
-        s.run(100);
-        s.world.conditions.persist = None;
-        assert!(s.text_of(write).starts_with("-UNKNOWN"));
-        let read = s.begin(node, "get a");
-        let first = s.text_of(read);
-        s.run(3_000);
-        s.reply_to(node, "get a") == first
-    });
+    // The keys a and e share their shard, but not their slot.
+    for (write, read) in [("incr a", "get a"), ("rename a e", "get e")] {
+        finds(Mutant::ReadBeforeUnknownWrite, |seed| {
+            let mut s = cluster(Options { seed, durable: 1_000, ..Options::default() });
+            let node = NodeId(1 + seed % 3);
+            assert_eq!(s.reply_to(node, "incr a"), ":1");
+            // The leader can still answer reads.
+            s.world.conditions.persist = Some((3_500 * MS, 3_500 * MS));
+            let write = s.begin(node, write);
+            s.run(100);
+            s.world.conditions.persist = None;
+            assert!(s.text_of(write).starts_with("-UNKNOWN"));
+            let first = s.reply_to(node, read);
+            s.run(3_000);
+            s.reply_to(node, read) == first
+        });
+    }
 }
 
 #[test]
@@ -127,7 +129,8 @@ fn a_fence_follows_its_slots_through_a_split() {
 fn only_the_keys_of_a_plain_write_wait_and_fences_end_with_their_writes() {
     let (mut s, node, paused) = with_paused_script(1);
     s.first_answer(node, "b");
-    let fences = |s: &Scenario| s.replica(node).unwrap().machine().data().unwrap().terms_for(ShardId(3)).1.len();
+    let fences =
+        |s: &Scenario| s.replica(node).unwrap().machine().data().unwrap().clock_and_fences_for(ShardId(3)).1.len();
     assert!(fences(&s) > 0);
     s.world.resume(paused);
     s.run(3_000);

@@ -76,7 +76,7 @@ impl RemoteConfig {
     /// How long an operation may take, with the search for a node: 10 ms to a day. A script gets a minute more, and a
     /// blocking command all the time that it waits.
     ///
-    /// Without it, the search may take 10 s, and each operation gets that minute while its node answers.
+    /// Without it, the search may take 10 s, and an operation 70 s while its node answers.
     pub fn with_timeout(mut self, timeout: Duration) -> Self {
         self.timeout = Some(timeout);
         self

@@ -52,7 +52,9 @@ pub(crate) struct CrossShardWaits {
     open: BTreeMap<RequestId, Purpose>,
     /// Cleanups that continue with the next tick.
     postponed: Vec<Cleanup>,
-    cleanups: usize,
+    /// The slots that each cleanup can still change.
+    cleanups: BTreeMap<u64, Vec<Slot>>,
+    has_other_cleanups: bool,
     unsent: Vec<ShardRequest>,
     last_token: u64,
 }
@@ -120,9 +122,20 @@ impl CrossShardWaits {
         self.waits.get(&id.number).filter(|wait| wait.id == id)?.caller.0.client()
     }
 
+    /// Whether [`CrossShardWaits::unknown_slots`] has changed since the last call.
+    #[inline]
+    pub(crate) fn take_unknown_change(&mut self) -> bool {
+        std::mem::take(&mut self.has_other_cleanups)
+    }
+
+    /// The slots of the tries that have ended as unknown, until their elements are given back.
+    pub(crate) fn unknown_slots(&self) -> impl Iterator<Item = Slot> {
+        self.cleanups.values().flatten().copied()
+    }
+
     /// The number of commands that a shard may still know.
     pub(crate) fn count(&self) -> usize {
-        self.waits.len() + self.cleanups
+        self.waits.len() + self.cleanups.len()
     }
 
     /// The requests for the gateway. Take them after every call of another method.
@@ -348,7 +361,8 @@ impl CrossShardWaits {
 
     fn clean_up(&mut self, wait: &Wait, at: &At<'_>) {
         let sources = BTreeSet::from_iter(Block::signals(&wait.command).into_iter().map(|(slot, _)| Some(slot)));
-        self.cleanups += 1;
+        self.cleanups.insert(wait.id.number, Block { id: wait.id, command: &wait.command }.slots());
+        self.has_other_cleanups = true;
         self.continue_cleanup(
             Cleanup { coordinator: wait.coordinator, id: wait.id, slots: sources.into_iter().chain([None]).collect() },
             at,
@@ -357,7 +371,7 @@ impl CrossShardWaits {
 
     fn continue_cleanup(&mut self, cleanup: Cleanup, at: &At<'_>) {
         let (to, ops) = match cleanup.slots.last() {
-            None => return self.cleanups -= 1,
+            None => return self.has_other_cleanups |= self.cleanups.remove(&cleanup.id.number).is_some(),
             Some(None) => (cleanup.coordinator, empty_write(cleanup.coordinator)),
             Some(&Some(slot)) => {
                 let give_back = ChangeWaiter { slot, id: cleanup.id, change: WaiterChange::GiveBack };

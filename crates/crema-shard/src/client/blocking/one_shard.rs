@@ -51,8 +51,9 @@ pub(crate) struct Waits {
     parked: BTreeSet<u64>,
     /// See [`Waits::take_spread`].
     spread: Vec<Spread>,
-    /// The waits whose callers have got an unknown outcome, and whether that set has changed.
-    unknown: (BTreeSet<u64>, bool),
+    /// The waits whose callers have got an unknown outcome.
+    unknown: BTreeSet<u64>,
+    has_unknown_changed: bool,
 }
 
 /// A waiting command whose keys are in several shards since a split. No shard has it any more.
@@ -278,12 +279,15 @@ impl Waits {
         std::mem::take(&mut self.spread)
     }
 
-    /// The slots of the commands that have ended as unknown, and that a shard may still know. `None` without a change.
+    /// Whether [`Waits::unknown_slots`] has changed since the last call.
     #[inline]
-    pub(crate) fn take_unknown_slots(&mut self) -> Option<impl Iterator<Item = Slot>> {
-        let has_changed = std::mem::take(&mut self.unknown.1);
-        let waits = self.unknown.0.iter().filter_map(|number| self.waits.get(number));
-        has_changed.then_some(waits.flat_map(|wait| wait.slots.iter().copied()))
+    pub(crate) fn take_unknown_change(&mut self) -> bool {
+        std::mem::take(&mut self.has_unknown_changed)
+    }
+
+    /// The slots of the commands that have ended as unknown, and that a shard may still know.
+    pub(crate) fn unknown_slots(&self) -> impl Iterator<Item = Slot> {
+        self.unknown.iter().filter_map(|number| self.waits.get(number)).flat_map(|wait| wait.slots.iter().copied())
     }
 
     /// Takes a signal of the caller.
@@ -435,7 +439,7 @@ impl Waits {
     /// The shard may have served the waiter, so the outcome is unknown.
     fn give_up(&mut self, number: u64, now: MonoTime, out: &mut Effects) {
         complete(self.waits[&number].caller, ClientResult::Unknown, out);
-        self.unknown.1 |= self.unknown.0.insert(number);
+        self.has_unknown_changed |= self.unknown.insert(number);
         self.enter(number, Phase::GivingBack, now);
     }
 
@@ -540,7 +544,7 @@ impl Waits {
     fn finish(&mut self, number: u64, result: Option<ClientResult>, out: &mut Effects) {
         let Some(wait) = self.waits.remove(&number) else { return };
         self.shard(wait.shard).count -= 1;
-        self.unknown.1 |= self.unknown.0.remove(&number);
+        self.has_unknown_changed |= self.unknown.remove(&number);
         if let Some(timeout) = wait.timeout {
             self.timeouts.remove(&(timeout, number));
         }

@@ -154,7 +154,7 @@ impl Congestion {
         };
         // A request can miss one commit, and wait for the next. Near gateways have the same target, and so equal shares.
         let target = TARGET.max(TARGET / 2 + 2 * self.base);
-        let within = |time: Duration| delivered * time.as_micros() as u64 / (delay.as_micros() as u64).max(1);
+        let within = |time: Duration| delivered * time.as_micros() as u64 / (delay.as_micros() as u64).max(1_000);
         // The root lets small windows gain on large ones, so that the gateways of a shard get equal shares.
         let window = (within(target) + 4 * delivered.isqrt()).max(within(LONG_TARGET).clamp(LEAST_UNITS, USUAL_UNITS));
         self.window = self.window.max(window);
@@ -168,7 +168,7 @@ impl Congestion {
         }
     }
 
-    /// Of any request.
+    /// Takes the time of any request, also one without units.
     #[inline]
     pub(super) fn note_round_trip(&mut self, time: Duration) {
         self.base = self.base.min(time);

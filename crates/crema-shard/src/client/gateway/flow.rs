@@ -48,8 +48,8 @@ pub(super) struct Flow {
     attempt: u64,
     /// The replica of this node has lacked a reply. So the leader must send those of the writes up to this number.
     whole_replies_until: u64,
-    pub(super) writes: Pace,
-    pub(super) reads: Pace,
+    pub(super) writes: WindowState,
+    pub(super) reads: WindowState,
     /// They travel beside the flow.
     pub(super) long_reads: Progress,
     /// No copy of a write up to this number can run any more.
@@ -78,7 +78,7 @@ pub(super) struct Flow {
 
 /// How quickly the shard answers the writes of a flow, or its reads.
 #[derive(Default)]
-pub(super) struct Pace {
+pub(super) struct WindowState {
     pub(super) congestion: Congestion,
     pub(super) progress: Progress,
 }
@@ -398,9 +398,11 @@ impl Flow {
         match &reply {
             // It has not entered the log.
             Some(Reply::Error(OpError::WrongSlot { .. })) => {}
-            Some(_) => {
+            Some(reply) => {
                 self.settled = self.settled.max(write.seq);
-                self.writes.progress.note(now);
+                if !reply.is_drop() {
+                    self.writes.progress.note(now);
+                }
             }
             None => self.unknown.extend(write.as_unknown()),
         }

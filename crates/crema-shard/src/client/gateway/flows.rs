@@ -1,9 +1,9 @@
 //! One [`Flow`] for each destination, and which of them have something to do. They know nothing of the lanes.
 
-use super::flow::{ENDED, Event, Flow, Pace, empty_write};
+use super::flow::{ENDED, Event, Flow, empty_write};
 use super::ids::{self, Ids};
 use super::progress::Progress;
-use super::turns::WindowId;
+use super::turns::{WindowId, WindowKind};
 use super::write::{Dropped, Ended, NextCommand};
 use crate::effect::{Destination, Refusal, Requester, ShardRequest};
 use crate::input::Token;
@@ -92,18 +92,22 @@ impl Flows {
         self.active.insert(to);
     }
 
-    #[inline]
-    fn pace(&self, window: WindowId) -> Option<&Pace> {
-        self.all.get(window.to).map(|flow| if window.is_for_writes { &flow.writes } else { &flow.reads })
-    }
-
+    /// The lanes count long reads.
     #[inline]
     pub(super) fn is_full(&self, window: WindowId) -> bool {
-        self.pace(window).is_some_and(|pace| pace.congestion.is_full())
+        self.all.get(window.to).is_some_and(|flow| match window.kind {
+            WindowKind::Writes => flow.writes.congestion.is_full(),
+            WindowKind::Reads => flow.reads.congestion.is_full(),
+            WindowKind::LongReads { .. } => false,
+        })
     }
 
     pub(super) fn progress(&self, window: WindowId) -> Progress {
-        self.pace(window).map(|pace| pace.progress).unwrap_or_default()
+        self.all.get(window.to).map_or(Progress::default(), |flow| match window.kind {
+            WindowKind::Writes => flow.writes.progress,
+            WindowKind::Reads => flow.reads.progress,
+            WindowKind::LongReads { .. } => flow.long_reads,
+        })
     }
 
     /// Returns the requests to send now, within `rooms`, which it reduces.
@@ -166,7 +170,7 @@ impl Flows {
         self.all.get(to).map(|flow| flow.long_reads).unwrap_or_default()
     }
 
-    /// A long read has its reply.
+    /// The leader has answered a long read, works on one, or is full of them.
     pub(super) fn note_long_progress(&mut self, to: Destination, now: MonoTime) {
         self.all.get_mut(to).into_iter().for_each(|flow| flow.long_reads.note(now));
     }

@@ -17,7 +17,7 @@ use crate::input::{ConnId, Token};
 use crate::limits::LOGGED_READ_ROOM;
 use crate::links::link::SMALL_BYTES;
 use crate::memory::{Account, Reservation};
-use admission::{Admission, Obstacle};
+use admission::{Obstacle, WaitingLanes};
 use bytes::Bytes;
 use crema_core::mutant::{Mutant, planted};
 use crema_core::{IdMap, MonoTime, Reply};
@@ -42,7 +42,7 @@ pub(super) struct Lanes {
     long: BTreeSet<LaneId>,
     accounts: IdMap<ConnId, Arc<Account>>,
     uploads: Uploads,
-    pub(super) admission: Admission,
+    pub(super) admission: WaitingLanes,
     /// The lowest rank of the dropped writes of each lane, until [`Lanes::break_chains`].
     broken: BTreeMap<LaneId, NonZeroU64>,
     /// See [`super::Gateway::next_dropped`].
@@ -213,7 +213,7 @@ impl Lanes {
         if !self.waiting_for_memory.is_empty() {
             std::mem::take(&mut self.waiting_for_memory).into_iter().for_each(|id| self.reserve_reply(flows, id, done));
         }
-        self.admit_waiting(flows, flows.now);
+        self.admit_waiting(flows, flows.now, done);
     }
 
     // ---- results -------------------------------------------------------------------------------------------------

@@ -35,6 +35,7 @@ pub(super) struct LongRead {
     sent: Option<Sent>,
     retry_at: MonoTime,
     postponed: Duration,
+    pub(super) is_search: bool,
 }
 
 struct Sent {
@@ -55,6 +56,15 @@ pub(super) enum Next {
 }
 
 impl LongRead {
+    pub(super) fn new(is_search: bool) -> LongRead {
+        LongRead { is_search, ..LongRead::default() }
+    }
+
+    /// Whether the leader has it.
+    pub(super) fn is_confirmed(&self) -> bool {
+        self.sent.as_ref().is_some_and(|sent| sent.is_confirmed)
+    }
+
     /// Reserves its memory, and sends or repeats it. Fails if the reply can never fit.
     pub(super) fn poll(
         &mut self,

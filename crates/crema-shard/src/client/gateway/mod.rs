@@ -177,7 +177,7 @@ impl Gateway {
     // ---- unknown writes ----------------------------------------------------------------------------------------
 
     /// From now on, requests wait for the unknown writes of their keys. `process` names this node in fences.
-    pub(crate) fn settle_unknown_writes(&mut self, process: u64) {
+    pub(crate) fn remember_unknown_writes(&mut self, process: u64) {
         self.lanes.admission.unsettled.enable(process);
     }
 
@@ -187,14 +187,14 @@ impl Gateway {
     }
 
     /// Whether an unknown write can still change these slots of the shard.
-    pub(crate) fn hides(&self, shard: ShardId, slots: SlotRange) -> bool {
-        self.lanes.admission.unsettled.hides(shard, slots)
+    pub(crate) fn has_unknown_write(&self, shard: ShardId, slots: SlotRange) -> bool {
+        self.lanes.admission.unsettled.has_unknown_write(shard, slots)
     }
 
-    /// Whether [`Gateway::hides`] may have other results than at the last call.
+    /// Whether [`Gateway::has_unknown_write`] may have other results than at the last call.
     #[inline]
-    pub(crate) fn take_hidden_change(&mut self) -> bool {
-        std::mem::take(&mut self.lanes.admission.hides_others) | self.lanes.admission.unsettled.has_change()
+    pub(crate) fn take_view_change(&mut self) -> bool {
+        std::mem::take(&mut self.lanes.admission.is_view_stale) | self.lanes.admission.unsettled.has_change()
     }
 
     // ---- connections -------------------------------------------------------------------------------------------

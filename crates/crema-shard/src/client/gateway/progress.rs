@@ -5,7 +5,7 @@ use crema_core::MonoTime;
 use std::time::Duration;
 
 /// A longer time without an answer is a stall, and no delay in the queue.
-const STALL: Duration = Duration::from_secs(1);
+const LONGEST_STEADY_GAP: Duration = Duration::from_secs(1);
 
 /// When a shard has last worked through one kind of requests: reads, long reads, or writes.
 #[derive(Clone, Copy, Debug, Default)]
@@ -18,7 +18,7 @@ pub(super) struct Progress {
 impl Progress {
     #[inline]
     pub(super) fn note(&mut self, now: MonoTime) {
-        if now.since(std::mem::replace(&mut self.last, now)) >= STALL {
+        if now.since(std::mem::replace(&mut self.last, now)) >= LONGEST_STEADY_GAP {
             self.steady_since = now;
         }
     }

@@ -5,11 +5,27 @@
 use crate::effect::{Destination, Requester};
 use std::collections::{BTreeMap, VecDeque};
 
-/// Names a congestion window.
+/// Names a window.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct WindowId {
     pub(super) to: Destination,
-    pub(super) is_for_writes: bool,
+    pub(super) kind: WindowKind,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum WindowKind {
+    Writes,
+    Reads,
+    /// A fixed number of them. Searches have workers of their own, and so a window.
+    LongReads {
+        are_searches: bool,
+    },
+}
+
+impl WindowId {
+    pub(super) fn of_flow(to: Destination, is_for_writes: bool) -> WindowId {
+        WindowId { to, kind: if is_for_writes { WindowKind::Writes } else { WindowKind::Reads } }
+    }
 }
 
 /// It has only windows for which a lane waits.

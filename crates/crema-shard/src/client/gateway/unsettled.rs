@@ -20,7 +20,7 @@ use crema_core::{MonoTime, Op, OpsRef, Reply, SLOT_COUNT, ShardId, Slot, SlotRan
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A larger request counts as one for all slots. Decoding it would keep the core thread.
-const MAX_DECODED_BYTES: usize = 256 * 1024;
+const MAX_DECODED_BYTES: usize = 1024 * 1024;
 const WORDS: usize = SLOT_COUNT as usize / 64;
 
 #[derive(Default)]
@@ -35,7 +35,7 @@ pub(super) struct Unsettled {
     generation: u64,
     /// The slots of blocking commands that a shard can still serve.
     waiters: Option<Slots>,
-    /// The latest ones.
+    /// What the next [`SetFences`] sends.
     fences: Vec<FencedWrites>,
     /// The shards that may have fences of this node, and the last ones that they have confirmed.
     fenced: BTreeMap<ShardId, Stamp>,
@@ -87,9 +87,9 @@ impl Unsettled {
         if show_slots(ops, |slots| writes.slots.insert(slots)) {
             writes.slots.insert(SlotRange::ALL);
         }
-        // That includes cross-shard requests.
-        let needs_job = OpsRef::trusted(ops).is_ok_and(|ops| ops.has_script());
-        (writes.last, writes.is_cross_shard) = (writes.last.max(last), writes.is_cross_shard || needs_job);
+        // Each cross-shard request counts as a script.
+        let is_cross_shard = OpsRef::trusted(ops).is_ok_and(|ops| ops.has_script());
+        (writes.last, writes.is_cross_shard) = (writes.last.max(last), writes.is_cross_shard || is_cross_shard);
         if writes.is_cross_shard {
             self.generation += 1;
             self.cross_shard.get_or_insert_default().unite(&writes.slots);
@@ -122,7 +122,7 @@ impl Unsettled {
         }
     }
 
-    /// Whether [`Unsettled::blocker_of`] or [`Unsettled::hides`] may have other results than at the last call.
+    /// Whether [`Unsettled::blocker_of`] or [`Unsettled::has_unknown_write`] may have other results than at the last call.
     #[inline]
     pub(super) fn take_change(&mut self) -> bool {
         std::mem::take(&mut self.has_changed)
@@ -156,7 +156,7 @@ impl Unsettled {
     }
 
     /// Whether the node's own replica must answer no read of these slots.
-    pub(super) fn hides(&self, shard: ShardId, slots: SlotRange) -> bool {
+    pub(super) fn has_unknown_write(&self, shard: ShardId, slots: SlotRange) -> bool {
         !self.is_empty()
             && !planted(Mutant::LeaseBeforeUnknownWrite)
             && self.reaches(shard, slots, MonoTime(u64::MAX), false)
@@ -179,7 +179,7 @@ impl Unsettled {
     }
 
     #[inline]
-    pub(super) fn has_wishes(&self) -> bool {
+    pub(super) fn has_writes_to_send(&self) -> bool {
         !self.wanted.is_empty()
     }
 
@@ -232,9 +232,12 @@ fn show_slots(request: &[u8], mut show: impl FnMut(SlotRange)) -> bool {
         return true;
     }
     let ops = CrossShard::inner(request);
-    let is_open =
-        |op: Op<'_>| matches!(op, Op::Scan(_) | Op::ScanType(_) | Op::Uploaded(_)) || op.has_undeclared_keys();
-    JobRequest::named_slots(ops, show) || OpsRef::trusted(ops).is_ok_and(|ops| ops.iter().any(is_open))
+    let has = |is: fn(Op<'_>) -> bool| OpsRef::trusted(ops).is_ok_and(|ops| ops.iter().any(is));
+    if has(|op| op.has_undeclared_keys()) {
+        show(SlotRange::ALL);
+        return true;
+    }
+    JobRequest::named_slots(ops, show) || has(|op| matches!(op, Op::Scan(_) | Op::ScanType(_) | Op::Uploaded(_)))
 }
 
 /// One bit for each slot.

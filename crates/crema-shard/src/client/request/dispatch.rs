@@ -55,6 +55,8 @@ pub struct Dispatcher {
     known: KnownEntries,
     /// See [`Dispatcher::take_unknown`].
     unknown: Vec<ConnId>,
+    /// For [`crate::Effects::postponed`]: the deadlines that replies to parts have moved.
+    pub(crate) renewed: Vec<(ConnId, MonoTime)>,
 }
 
 /// A request, or a part of it, on its way.
@@ -146,7 +148,7 @@ impl Dispatcher {
         }
         for ((conn, _), whole) in &mut self.wholes {
             if let Ok(position) = postponed.binary_search_by_key(conn, |(conn, _)| *conn) {
-                whole.postponed = postponed[position].1;
+                whole.postponed = whole.postponed.max(postponed[position].1);
             }
         }
         let held = self.held.values_mut().flat_map(|held| &mut held.parts);
@@ -477,7 +479,8 @@ impl Dispatcher {
 
     /// The part counts as open, until [`Dispatcher::close`].
     fn begin(&mut self, part: &Part, mut whole: Whole) {
-        (whole.open, whole.patience) = (1, part.request.deadline.since(self.now));
+        (whole.open, whole.postponed, whole.patience) =
+            (1, part.request.deadline, part.request.deadline.since(self.now));
         self.wholes.insert(part.id(), whole);
     }
 
@@ -610,10 +613,16 @@ impl Dispatcher {
     }
 
     fn finish_part(&mut self, mut part: Part, done: Completion) {
-        if let Some(whole) = self.wholes.get(&part.id()) {
-            let has_progress = matches!(done.result, ClientResult::Reply(_));
-            let renewed = if has_progress { self.now.after(whole.patience) } else { self.now };
-            part.request.deadline = part.request.deadline.max(whole.postponed).max(renewed);
+        if let Some(whole) = self.wholes.get_mut(&part.id()) {
+            let renewed = self.now.after(whole.patience);
+            // Most wholes end sooner, and their connections need to hear nothing.
+            if matches!(&done.result, ClientResult::Reply(reply) if !reply.is_drop())
+                && renewed.since(whole.postponed) >= whole.patience / 8
+            {
+                whole.postponed = renewed;
+                self.renewed.push((done.conn, renewed));
+            }
+            part.request.deadline = part.request.deadline.max(whole.postponed);
         }
         let ClientRequest { write, ref ops, .. } = part.request;
         if let Role::Request = part.role {

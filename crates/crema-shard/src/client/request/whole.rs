@@ -30,7 +30,7 @@ pub(super) struct Whole {
     pub has_messages: bool,
     /// The memory of the replies.
     pub reservation: Option<Reservation>,
-    /// Its further parts have no earlier deadline, because it has waited for long work.
+    /// Its further parts have no earlier deadline, because it has made progress or waited for long work.
     pub postponed: crema_core::MonoTime,
     /// Its further parts get this time after each reply.
     pub patience: std::time::Duration,

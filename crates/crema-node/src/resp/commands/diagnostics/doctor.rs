@@ -76,7 +76,9 @@ pub(super) fn latency(front: &FrontConfig, now: WallTime) -> String {
         let advice = match *kind {
             "disk-sync" => "Writes wait for the disk. Use a faster one, or move other programs away from it.",
             "pause" => "The node did not run. Check for CPU limits, swapping and an overloaded machine.",
-            _ => "SLOWLOG GET shows the commands. Look on the live page for elections and slow nodes at that time.",
+            _ => {
+                "The live page shows how long the commands worked and waited. Look there for overload, elections and slow nodes."
+            }
         };
         let (at, last) = spikes.recent.back().copied().unwrap_or_default();
         let (last, ago, longest) = (last.as_millis(), (now.0 / 1000).saturating_sub(at), spikes.longest.as_millis());

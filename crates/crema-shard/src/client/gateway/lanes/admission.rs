@@ -3,13 +3,13 @@
 use super::{InFlow, Lane, LaneId, Lanes, Long};
 use crate::client::gateway::flow::STALL;
 use crate::client::gateway::flows::Flows;
-use crate::client::gateway::turns::{Turns, WindowId};
+use crate::client::gateway::turns::{Turns, WindowId, WindowKind};
 use crate::client::gateway::unsettled::Unsettled;
 use crate::effect::{ClientResult, Destination, Refusal, Requester, ShardRequest, ShardResult};
 use crate::input::{ReadLevel, Token};
 use crema_core::mutant::{Mutant, planted};
 use crema_core::{MonoTime, ShardId};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// Why the next request of a lane may not enter its flow.
@@ -17,23 +17,25 @@ use std::time::Duration;
 pub(super) enum Obstacle {
     /// The window is full, or other lanes wait for it.
     Window(WindowId),
-    /// It can still change a key of the request at this shard.
+    /// An unknown write can still change a key of the request at this shard.
     UnknownWrite(ShardId),
 }
 
 #[derive(Default)]
-pub(in crate::client::gateway) struct Admission {
-    turns: Turns,
+pub(in crate::client::gateway) struct WaitingLanes {
+    pub(super) turns: Turns,
     pub(in crate::client::gateway) unsettled: Unsettled,
     /// The lanes that have found an unknown write.
     blocked: BTreeSet<LaneId>,
-    /// See [`super::super::Gateway::take_hidden_change`].
-    pub(in crate::client::gateway) hides_others: bool,
+    /// The deadlines that have moved in a turn since the last tick.
+    renewed: BTreeMap<Requester, MonoTime>,
+    /// See [`super::super::Gateway::take_view_change`].
+    pub(in crate::client::gateway) is_view_stale: bool,
     /// See [`super::super::Gateway::take_queue_delay`].
     pub(in crate::client::gateway) longest_delay: Duration,
 }
 
-impl Admission {
+impl WaitingLanes {
     /// If there is one, the lane is woken when it may have gone. `is_alone`: the lane holds no other request.
     #[inline]
     pub(super) fn obstacle(
@@ -46,10 +48,10 @@ impl Admission {
         if units == 0 {
             return None;
         }
-        let window = WindowId { to: next.to, is_for_writes: open.logs(next) };
+        let window = WindowId::of_flow(next.to, open.logs(next));
         if !self.unsettled.is_empty()
             && (next.write || next.level == ReadLevel::Linearizable)
-            && let Some(shard) = self.unsettled.blocker_of(next, window.is_for_writes)
+            && let Some(shard) = self.unsettled.blocker_of(next, open.logs(next))
         {
             self.blocked.insert((next.requester, next.to));
             return Some(Obstacle::UnknownWrite(shard));
@@ -64,45 +66,58 @@ impl Admission {
 impl Lanes {
     /// Admits what the windows have room for, and what no unknown write can reach any more.
     #[inline]
-    pub(super) fn admit_waiting(&mut self, flows: &mut Flows, now: MonoTime) {
+    pub(super) fn admit_waiting(&mut self, flows: &mut Flows, now: MonoTime, done: &mut Vec<ShardResult>) {
         if !self.admission.unsettled.is_empty() {
             self.admission.unsettled.forget_settled(flows);
         }
         if self.admission.unsettled.take_change() {
-            self.admission.hides_others = true;
+            self.admission.is_view_stale = true;
             self.wake_blocked(flows);
         }
-        if self.admission.unsettled.has_wishes() {
+        if self.admission.unsettled.has_writes_to_send() {
             for (to, ops) in self.admission.unsettled.take_writes(flows, now) {
                 self.in_flight += 1;
                 flows.push_own_write(to, (Requester::Fences, Token(0)), ops, now.after(4 * STALL));
             }
         }
         if !self.admission.turns.is_empty() {
-            self.admission.turns.windows().into_iter().for_each(|window| self.take_turns(flows, window));
+            self.admission.turns.windows().into_iter().for_each(|window| self.take_turns(flows, window, done));
         }
     }
 
-    fn take_turns(&mut self, flows: &mut Flows, window: WindowId) {
-        while !flows.is_full(window)
-            && let Some(requester) = self.admission.turns.next(window)
+    fn take_turns(&mut self, flows: &mut Flows, window: WindowId, done: &mut Vec<ShardResult>) {
+        while !matches!(window.kind, WindowKind::LongReads { .. })
+            && !flows.is_full(window)
+            && let Some((id, lane)) = self.next_turn(flows, window)
         {
-            let (id, progress) = ((requester, window.to), flows.progress(window));
-            let Some(lane) = self.all.get_mut(&id).filter(|lane| lane.obstacle == Some(Obstacle::Window(window)))
-            else {
-                continue;
-            };
-            lane.obstacle = None;
-            if let Some(next) = lane.held.front_mut() {
-                // Then the runs of different lanes also share a batch.
-                progress.renew(&mut next.deadline, next.patience);
-                let delay = progress.delay_of(next.arrived);
-                self.admission.longest_delay = self.admission.longest_delay.max(delay);
-                let account = requester.client().and_then(|conn| self.accounts.get(&conn));
-                account.inspect(|account| account.note_queue_delay(delay));
+            // Its room comes from a failure. It would hardly finish in time, and then be unknown.
+            match lane.held.front().is_some_and(|next| next.deadline.since(flows.now) < next.patience / 4) {
+                true => {
+                    self.end_held(flows, id, (ClientResult::NotApplied(flows.refusal_at_deadline(id.1)), None), done)
+                }
+                false => self.release(flows, id, true),
             }
-            self.release(flows, id, true);
         }
+    }
+
+    /// The next lane that waits for the window. It waits no longer.
+    pub(super) fn next_turn(&mut self, flows: &Flows, window: WindowId) -> Option<(LaneId, &mut Lane)> {
+        let waits = |id: &LaneId| self.all.get(id).is_some_and(|lane| lane.obstacle == Some(Obstacle::Window(window)));
+        let id @ (requester, _) =
+            std::iter::from_fn(|| self.admission.turns.next(window)).map(|next| (next, window.to)).find(waits)?;
+        let (lane, progress) = (self.all.get_mut(&id)?, flows.progress(window));
+        lane.obstacle = None;
+        if let Some(next) = lane.held.front_mut() {
+            // Then the runs of different lanes also share a batch.
+            if progress.renew(&mut next.deadline, next.patience) {
+                self.admission.renewed.insert(requester, next.deadline);
+            }
+            let delay = progress.delay_of(next.arrived);
+            self.admission.longest_delay = self.admission.longest_delay.max(delay);
+            let account = requester.client().and_then(|conn| self.accounts.get(&conn));
+            account.inspect(|account| account.note_queue_delay(delay));
+        }
+        Some((id, lane))
     }
 
     fn wake_blocked(&mut self, flows: &mut Flows) {
@@ -129,13 +144,14 @@ impl Lanes {
         now: MonoTime,
         show: &mut impl FnMut(Requester, MonoTime),
     ) {
+        std::mem::take(&mut self.admission.renewed).into_iter().for_each(|(requester, until)| show(requester, until));
         for ((requester, to), lane) in self.all.iter_mut().filter(|_| !planted(Mutant::QueueUsesDeadline)) {
             let progress = match (lane.obstacle, lane.long.as_deref()) {
                 _ if lane.held.is_empty() => continue,
-                (_, Some(Long::Read(_))) => flows.long_progress(*to),
+                (_, Some(Long::Read(read))) if !read.is_confirmed() => flows.long_progress(*to),
                 (Some(Obstacle::Window(window)), _) => flows.progress(window),
                 (None, None) if lane.open.writes + lane.open.reads > 0 => {
-                    flows.progress(WindowId { to: *to, is_for_writes: lane.open.reads == 0 })
+                    flows.progress(WindowId::of_flow(*to, lane.open.reads == 0))
                 }
                 _ => continue,
             };

@@ -1,16 +1,22 @@
 //! The lanes whose first held request is a long read or an upload. It stays there until it has ended, or may be sent.
 
+use super::admission::Obstacle;
 use super::{Lane, LaneId, Lanes, Long};
 use crate::client::gateway::flow::Read;
 use crate::client::gateway::flows::Flows;
 use crate::client::gateway::huge_uploads::KnownUploads;
 use crate::client::gateway::long_reads::{LongRead, Next};
+use crate::client::gateway::turns::{WindowId, WindowKind};
 use crate::client::gateway::uploads::Step;
 use crate::effect::{ClientResult, Destination, Refusal, Requester, ShardRequest, ShardResult};
 use crate::memory::Reservation;
-use crate::message::{Answer, Request};
+use crate::message::{Answer, Request, only_op};
 use crema_core::mutant::{Mutant, planted};
-use crema_core::{Incarnation, MonoTime, NodeId, Reply, ShardId};
+use crema_core::{Incarnation, MonoTime, NodeId, Op, Reply, ShardId};
+use std::collections::BTreeMap;
+
+/// The window of long reads. It keeps the workers of a distant leader busy.
+const LONG_READS: usize = 32;
 
 impl Lane {
     /// Its first held request, and what that does.
@@ -28,6 +34,9 @@ impl Lanes {
         send: &mut Vec<(NodeId, Request)>,
         done: &mut Vec<ShardResult>,
     ) {
+        if !self.admission.turns.is_empty() {
+            self.admit_long_reads(flows);
+        }
         if self.long.is_empty() && !self.uploads.has_ended() {
             return;
         }
@@ -99,8 +108,33 @@ impl Lanes {
             lane.held.rotate_left(1);
             return self.release_held(flows, id);
         }
-        (lane.needs, lane.long) = (None, Some(Box::new(Long::Read(LongRead::default()))));
-        self.long.insert(id);
+        let are_searches = lane.held.front().is_some_and(|read| matches!(only_op(&read.ops), Some(Op::AskIndex(_))));
+        let window = WindowId { to, kind: WindowKind::LongReads { are_searches } };
+        (lane.needs, lane.obstacle) = (None, Some(Obstacle::Window(window)));
+        self.admission.turns.join(window, id.0, true);
+    }
+
+    /// Begins the long reads for which their windows have room.
+    fn admit_long_reads(&mut self, flows: &Flows) {
+        let is_long = |window: &WindowId| matches!(window.kind, WindowKind::LongReads { .. });
+        let mut open = BTreeMap::from_iter(self.admission.turns.windows().into_iter().filter(is_long).map(|w| (w, 0)));
+        for id @ (_, to) in &self.long {
+            // A read that waits for memory must not keep out the one whose client has it.
+            if let Some(Long::Read(read)) = self.all.get(id).and_then(|lane| lane.long.as_deref())
+                && !read.lacks_memory()
+            {
+                let window = WindowId { to: *to, kind: WindowKind::LongReads { are_searches: read.is_search } };
+                open.entry(window).and_modify(|count| *count += 1);
+            }
+        }
+        for (window, count) in open {
+            for _ in count..LONG_READS {
+                let Some((id, lane)) = self.next_turn(flows, window) else { break };
+                let is_search = window.kind == WindowKind::LongReads { are_searches: true };
+                lane.long = Some(Box::new(Long::Read(LongRead::new(is_search))));
+                self.long.insert(id);
+            }
+        }
     }
 
     /// The request that was sent with this id.
@@ -119,12 +153,12 @@ impl Lanes {
     ) {
         let Some(id) = self.long_read(answered).map(|read| (read.requester, read.to)) else { return };
         let Some((Long::Read(read), request)) = self.all.get_mut(&id).and_then(Lane::long_mut) else { return };
+        if matches!(answer, Answer::Working | Answer::Busy | Answer::Outcome(_)) {
+            flows.note_long_progress(id.1, now);
+        }
         match read.take_answer(answer, flows, now) {
             Next::Wait => {}
-            Next::End(result, reservation) => {
-                flows.note_long_progress(id.1, now);
-                self.end_long(flows, id, (result, reservation), done);
-            }
+            Next::End(result, reservation) => self.end_long(flows, id, (result, reservation), done),
             Next::Write => {
                 request.write = true;
                 self.drop_long(flows, id);
