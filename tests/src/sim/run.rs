@@ -366,6 +366,8 @@ impl<'a> Run<'a> {
 
         // These clients write too much for leases of followers.
         self.world.conditions.wanted_leases = [0, 1_000, 0, 150][self.plan.seed as usize % 4];
+        // Slow processors.
+        self.world.conditions.nanos_per_byte = if self.plan.seed % 7 == 5 { 100 } else { 0 };
         self.load.active = true;
         let length = self.rng.range(8, 18) * S;
         let first = self.rng.range(10, 500) * MS;

@@ -88,6 +88,13 @@ mod tests {
     }
 
     #[test]
+    fn a_merge_keeps_each_fence_of_both_shards_once() {
+        let mut left = Fences(vec![(1, writes(5)), (2, writes(6))]);
+        left.unite(Fences(vec![(1, writes(5)), (1, writes(7))]));
+        assert_eq!(left.0, [(1, writes(5)), (2, writes(6)), (1, writes(7))]);
+    }
+
+    #[test]
     fn a_process_replaces_only_its_own_fences_and_the_oldest_ones_go() {
         let mut fences = Fences::default();
         [(1, 5), (2, 6), (1, 7)].into_iter().for_each(|(process, last)| fences.set(process, vec![writes(last)]));

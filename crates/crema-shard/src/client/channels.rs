@@ -191,11 +191,10 @@ impl Channels {
         }
         let (last, mut latest) = (std::mem::replace(&mut self.renewed_at, now), BTreeMap::new());
         for (publisher, _) in self.waiting.iter_mut().filter(|_| self.offered_at > last) {
-            if let Publisher::Client(.., deadline) | Publisher::Gone(deadline) = publisher {
+            // No account counts the messages of a client that has left, so they get no more time.
+            if let Publisher::Client(conn, _, deadline) = publisher {
                 *deadline = deadline.after(now.since(last));
-            }
-            if let Publisher::Client(conn, _, deadline) = *publisher {
-                latest.insert(conn, deadline);
+                latest.insert(*conn, *deadline);
             }
         }
         out.postponed.extend(latest);

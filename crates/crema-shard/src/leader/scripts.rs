@@ -31,6 +31,8 @@ pub(super) struct JobScheduler {
     clock: Duration,
     /// When each queue has last had a write that was not dropped.
     advanced: [Duration; 2],
+    /// When a job has last reached its limit.
+    overran: Duration,
 }
 
 #[derive(Debug)]
@@ -197,6 +199,9 @@ impl JobScheduler {
         let clock = self.clock;
         let Some(job) = self.job.as_mut().filter(|job| job.has_run_for(YIELD_AGE, clock)) else { return };
         job.stop.send(if clock < job.deadline { Stop::AfterScript } else { Stop::TooSlow });
+        if clock >= job.deadline {
+            self.overran = clock;
+        }
         if let Some(error) = job.stop.get().and_then(Stop::error)
             && clock - *job.stopped.get_or_insert(clock) >= STOP_TIMEOUT
         {
@@ -246,10 +251,13 @@ impl JobScheduler {
         let runs = |write: &&QueuedWrite| self.refusal_of(group, write, OpError::ScriptsBusy).is_none();
         let first = queues[source].writes().take(writes).filter(runs).find_map(|write| write.script);
         let (since, stop) = (self.clock, job.stop_signal());
-        let timing = group.raft().timing();
-        // The last script of a job can start late.
-        let limit = timing.script_run_limit.unwrap_or(script_limit(timing));
-        let deadline = first.map_or(Duration::MAX, |_| since + YIELD_AGE + limit);
+        let (timing, advanced) = (group.raft().timing(), self.advanced[source as usize]);
+        let deadline = first.map_or(Duration::MAX, |script| match timing.script_run_limit {
+            // It has waited for an endless script. Its error must still come before its gateway gives up.
+            None if self.overran > script.since.max(advanced) => script.since.max(advanced) + script_limit(timing),
+            // The last script of a job can start late.
+            limit => since + YIELD_AGE + limit.unwrap_or(script_limit(timing)),
+        });
         let (allows_large, uploaded) = (job.allows_large(), job.uploaded_bytes());
         let (deadline, is_long) = match job.runs_scripts() {
             // Its work is limited.

@@ -110,7 +110,7 @@ fn the_only_subscriber_gets_messages_in_order_although_its_node_has_paused() {
 }
 
 #[test]
-fn a_burst_on_a_slow_link_disconnects_no_subscriber_and_sends_nothing_that_has_failed() {
+fn a_burst_on_a_slow_link_waits_beyond_its_deadline_and_disconnects_no_subscriber() {
     let mut s = Scenario::new();
     let (subscribers, [large, small]) = (subscribe_all(&mut s), [s.world.connect(), s.world.connect()]);
     s.world.conditions.bandwidth = Some(4_000_000);
@@ -120,13 +120,10 @@ fn a_burst_on_a_slow_link_disconnects_no_subscriber_and_sends_nothing_that_has_f
         publish(&mut s, NodeId(2), small, &i.to_string());
         s.run(100);
     }
-    let results = Vec::from_iter(burst.into_iter().map(|asked| s.answer(asked, 1_000)));
-    let acknowledged = results.iter().filter(|result| replied(result)).count();
-    // These were on the link at their deadline.
-    let sent = acknowledged + results.iter().filter(|result| **result == Some(ClientResult::Unknown)).count();
-    assert!(acknowledged >= 50 && sent < 200, "{acknowledged} of {sent}");
+    assert!(burst.into_iter().all(|asked| replied(&s.answer(asked, 1_000))));
+    s.run(500);
     let all = received(&mut s, subscribers[0]);
-    assert_eq!(all.len(), sent + 80);
+    assert_eq!(all.len(), 200 + 80);
     assert!(subscribers[1..].iter().all(|subscriber| received(&mut s, *subscriber) == all));
 }
 

@@ -541,3 +541,20 @@ fn a_full_leader_gets_half_of_the_refused_bytes_and_the_rest_as_it_answers() {
     }
     assert_eq!(r.finished().len(), 16);
 }
+
+#[test]
+fn long_reads_take_turns_and_wait_while_the_leader_works_on_others() {
+    let mut r = Rig::new();
+    (0..40).for_each(|conn| r.g.submit(r.request(S.into(), conn, conn, false, vec![1].into()), &mut r.done));
+    r.sent().into_iter().for_each(|(_, read)| r.answer(read.id, Answer::Long));
+    let first = r.sent();
+    assert_eq!(first.len(), 32);
+    for _ in 0..160 {
+        first.iter().for_each(|(_, read)| r.answer(read.id, Answer::Working));
+        r.g.postpone(&BTreeSet::new(), Duration::from_millis(50), r.now, &mut Vec::new());
+        r.later(50);
+    }
+    first.iter().for_each(|(_, read)| r.answer(read.id, int(1)));
+    r.sent().into_iter().for_each(|(_, read)| r.answer(read.id, int(1)));
+    assert_eq!(r.finished(), Vec::from_iter((0..40).map(|token| ok(token, 1))));
+}

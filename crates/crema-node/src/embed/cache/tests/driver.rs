@@ -317,3 +317,18 @@ fn a_late_answer_does_not_reach_another_caller() {
     assert!(slab.remove(second).is_some() && slab.remove(second).is_none());
     assert_eq!(slab.len, 1);
 }
+
+#[tokio::test]
+async fn operations_wait_for_the_window_beyond_their_deadline_while_others_get_replies() {
+    let (client, _driver) = fake_driver(Arc::new(ArcSwap::from_pointee(view(1))), |_| {
+        // The work of a slow shard.
+        std::thread::sleep(Duration::from_millis(10));
+        Some(ClientResult::Reply(Reply::Ok))
+    });
+    let cache = CacheClient::open(client, Duration::from_secs(1)).await.unwrap();
+    let (mut callers, large) = (tokio::task::JoinSet::new(), Bytes::from(vec![0; 16 << 20]));
+    for (cache, ops) in std::iter::repeat_n((cache, large), 150) {
+        callers.spawn(async move { cache.execute_encoded(Slot(0), true, ops).await });
+    }
+    assert_eq!(callers.join_all().await, vec![Ok(Reply::Ok); 150]);
+}
