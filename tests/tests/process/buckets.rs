@@ -262,10 +262,12 @@ fn a_backup_that_does_not_fit_is_not_restored_in_part() {
     let dir = format!("--backup-dir={}", scratch.path().display());
     let flags = [&dir, "--restore-backup", "--max-memory=16mb", "--eviction=allkeys-lru"];
     let mut small = Cluster::ready_keeping(Keeps::Memory, 1, 1, &flags).unwrap();
+    // While it runs, it would mark the backup of the younger cluster as a copy.
+    small.kill_all().unwrap();
     let large = Cluster::ready_keeping(Keeps::Memory, 1, 1, &[&dir, NO_DEADLINE]).unwrap();
     let writes = String::from_iter((0..40).map(|i| format!("SETRANGE k{i} 500000 x\n")));
     run_all(&mut client(&large, 1), &format!("{writes}SAVE"));
-    lose_all_data(&mut small);
+    small.restart_all().unwrap();
     wait_until("the reason", || shows(&small, 1, "/readyz", "and has 12 MiB: raise max_memory"));
     run_all(&mut client(&small, 1), "CONFIG SET maxmemory 256mb");
     until_reply_has(&mut client(&small, 1), "DBSIZE", "40");

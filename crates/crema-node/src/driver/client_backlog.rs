@@ -44,7 +44,7 @@ impl ClientBacklog {
     }
 
     #[inline]
-    pub(super) fn len(&self) -> usize {
+    pub(super) fn inputs_left(&self) -> usize {
         self.inputs.len()
     }
 

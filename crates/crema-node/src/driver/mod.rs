@@ -424,7 +424,7 @@ impl<E: HostInterface> Loop<E> {
     /// Returns their number.
     fn take_inputs(&mut self, began: MonoTime) -> usize {
         let mut taken = if self.backlog.is_empty() { 0 } else { self.take_backlog() };
-        let mut has_time_for_clients = self.backlog.len() == 0;
+        let mut has_time_for_clients = self.backlog.inputs_left() == 0;
         let mut since = if taken > 0 { clock::mono() } else { began };
         // The senders wait while the backlog is full.
         while !self.stopping && !self.backlog.is_full() {
@@ -452,7 +452,7 @@ impl<E: HostInterface> Loop<E> {
             }
         }
         add(&self.stats.inputs, taken);
-        self.stats.queued_inputs.store((self.inputs.len() + self.backlog.len()) as u64, Ordering::Relaxed);
+        self.stats.queued_inputs.store((self.inputs.len() + self.backlog.inputs_left()) as u64, Ordering::Relaxed);
         taken
     }
 
