@@ -28,6 +28,8 @@ const GOAL: f64 = 0.7;
 const PERIOD: Duration = Duration::from_millis(100);
 const PATIENCE: Duration = Duration::from_secs(60);
 const KEYS: u32 = 100_000;
+/// A client repeats its pipeline. With more keys, more clients would also have more data.
+const LARGE_KEYS: u32 = 3_000;
 const DOCUMENTS: u32 = 10_000;
 /// It runs for a few milliseconds.
 const SCRIPT: &str = "local n = 0 for i = 1, 300000 do n = n + i end return redis.call('INCR', KEYS[1])";
@@ -108,7 +110,7 @@ impl Load {
         match self {
             Load::Sets => (0..1_000).for_each(|_| {
                 random.fill(&mut value);
-                add(&[b"SET", &key(random), &value]);
+                add(&[b"SET", key_name(random.below(LARGE_KEYS)).as_bytes(), &value]);
             }),
             Load::Scripts => add(&[b"EVAL", SCRIPT.as_bytes(), b"1", &key(random)]),
             Load::Transactions => (0..100).for_each(|_| {
