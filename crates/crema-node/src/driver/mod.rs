@@ -18,6 +18,7 @@
 use crate::clock;
 use crate::driver::client::{Client, ClientInput, ClosedConns, Outbox};
 use crate::driver::core_thread::CoreThread;
+use crate::driver::events::{EVENT_QUEUE, Events};
 use crate::driver::garbage::Garbage;
 use crate::driver::host::NodeHost;
 use crate::driver::led::LedFeed;
@@ -27,7 +28,7 @@ use crate::net::log_limit::LogLimit;
 use crate::observe::SPIKE_THRESHOLD;
 use crate::peers::{Loans, PeerEvent, PeerLink, PeersHandle, SendError, add};
 use arc_swap::ArcSwap;
-use crema_core::{ClusterUuid, IdMap, Incarnation, MonoTime, NodeId, Now, ShardId};
+use crema_core::{IdMap, Incarnation, MonoTime, NodeId, Now, ShardId};
 use crema_shard::shape::{Change, Objection};
 use crema_shard::{
     Account, BackupEvent, BadFrame, Channel, ClientResult, Completion, ConnId, Delivery, Effects, HostStatus,
@@ -49,6 +50,7 @@ pub(crate) mod client;
 mod client_backlog;
 pub mod core_thread;
 pub mod data_on_disk;
+mod events;
 mod garbage;
 mod handle;
 pub mod host;
@@ -63,6 +65,7 @@ pub mod storage;
 mod tasks;
 mod workers;
 
+pub use events::NodeEvent;
 pub use handle::DriverHandle;
 pub use inputs::{Input, Inputs, input_channel};
 pub use led::LedReceiver;
@@ -83,7 +86,6 @@ const LEAST_POLLS: usize = 4;
 const LONGEST_WAIT: Duration = Duration::from_secs(1);
 /// For embedded callers. Listeners have much lower limits.
 const MAX_CONNECTIONS: usize = 1 << 20;
-const EVENT_QUEUE: usize = 64;
 const KEPT_RESULTS: usize = 256;
 /// Further spans are dropped.
 const MAX_SPANS: usize = 8192;
@@ -97,50 +99,6 @@ pub struct Recover {
     pub accept_data_loss: bool,
     /// Their current incarnations must never return.
     pub stopped: Vec<NodeId>,
-}
-
-/// An event for the node's tasks.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum NodeEvent {
-    /// The node bootstrapped or joined a cluster.
-    Joined {
-        /// Its identity.
-        uuid: ClusterUuid,
-        /// Generation of its table.
-        generation: u32,
-        /// Whether this node took part in the bootstrap.
-        bootstrapped: bool,
-    },
-    /// A newer incarnation of this node is registered: stop the process.
-    Fenced {
-        /// The newer one, if known.
-        by: Option<Incarnation>,
-        /// The peer that reported it. `None` if the node's own placement shows it.
-        reported_by: Option<NodeId>,
-    },
-    /// Another running process uses this node's id.
-    IdInUse {
-        /// Its incarnation.
-        by: Incarnation,
-    },
-    /// A peer refuses this process, because it knows another one with a copy of the same data directory.
-    Duplicate {
-        /// The peer.
-        reported_by: NodeId,
-    },
-    /// The configuration conflicts with the cluster's: stop the process.
-    Misfit(String),
-    /// An operator wants to make this unregistered node a voter: connect to it.
-    Admit(NodeId),
-    /// A majority of this group lacks entries that this node has committed: stop the process, and keep its data.
-    Outvoted(ShardId),
-    /// See [`Note::Drained`].
-    Drained,
-    /// The disk failed: stop the process.
-    DiskFailed(String),
-    /// The driver panicked: stop the process.
-    DriverDied,
 }
 
 /// Called after each change of the routing view. Must not block the core thread.
@@ -280,9 +238,7 @@ struct Loop<E> {
     view: Arc<ArcSwap<RoutingView>>,
     on_view: Option<ViewHook>,
     stats: Arc<DriverStats>,
-    events: mpsc::Sender<NodeEvent>,
-    /// Events that did not fit into the channel.
-    waiting_events: Vec<NodeEvent>,
+    events: Events,
     led: Arc<LedFeed>,
     conns: IdMap<ConnId, Conn>,
     /// Ended connections, possibly not yet in `conns`.
@@ -334,8 +290,7 @@ impl<E: HostInterface> Loop<E> {
             view: Arc::default(),
             on_view: None,
             stats: Arc::default(),
-            events,
-            waiting_events: Vec::new(),
+            events: Events::new(events),
             led: Arc::default(),
             conns: IdMap::default(),
             closed: Arc::default(),
@@ -631,8 +586,8 @@ impl<E: HostInterface> Loop<E> {
                 add(&self.stats.frames, 1);
                 self.host.handle(now, HostInput::Frame { peer, process, channel, frame });
             }
-            PeerEvent::Duplicate { by } => self.send_event(NodeEvent::Duplicate { reported_by: by }),
-            PeerEvent::Fenced { by } => self.send_event(NodeEvent::Fenced { by: None, reported_by: Some(by) }),
+            PeerEvent::Duplicate { by } => self.events.send(NodeEvent::Duplicate { reported_by: by }),
+            PeerEvent::Fenced { by } => self.events.send(NodeEvent::Fenced { by: None, reported_by: Some(by) }),
         }
     }
 
@@ -680,7 +635,7 @@ impl<E: HostInterface> Loop<E> {
         }
         if let Some(why) = updates.failure {
             tracing::error!(%why, "this node cannot write to its disk, and stops");
-            self.send_event(NodeEvent::DiskFailed(why));
+            self.events.send(NodeEvent::DiskFailed(why));
         }
     }
 
@@ -774,7 +729,10 @@ impl<E: HostInterface> Loop<E> {
         }
         self.led.publish(&mut effects.led);
         for note in effects.notes.drain(..) {
-            self.note(note);
+            match note {
+                Note::DiskStuck => self.storage.iter_mut().for_each(Storage::give_up),
+                note => self.events.note(note),
+            }
         }
         effects.has_more = false;
         // Reuse the allocated memory.
@@ -833,65 +791,6 @@ impl<E: HostInterface> Loop<E> {
         open.reservations.extend(reservation);
     }
 
-    fn note(&mut self, note: Note) {
-        match note {
-            Note::Joined { uuid, generation, bootstrapped, all_data_lost } => {
-                tracing::info!(%uuid, generation, bootstrapped, "this node is a member of the cluster");
-                if all_data_lost {
-                    tracing::warn!(%uuid, generation, "the cluster was re-created: all previous data is lost");
-                }
-                self.send_event(NodeEvent::Joined { uuid, generation, bootstrapped });
-            }
-            Note::Fenced { by } => {
-                tracing::error!(%by, "the cluster has ended this incarnation of the node: this process stops");
-                self.send_event(NodeEvent::Fenced { by: Some(by), reported_by: None });
-            }
-            Note::IdInUse { by } => {
-                tracing::warn!(%by, "another running process uses this node's id");
-                self.send_event(NodeEvent::IdInUse { by });
-            }
-            Note::Misfit(why) => {
-                tracing::error!(?why, "this node's configuration does not fit the cluster");
-                self.send_event(NodeEvent::Misfit(why));
-            }
-            Note::ReplicaFailed { shard, reason } => {
-                tracing::error!(%shard, ?reason, "a replica failed and stopped")
-            }
-            Note::ShortLog { shard, missing } => tracing::error!(
-                %shard, missing,
-                "this node lacks entries that it has acknowledged, so its disk went back in time: the other nodes replace \
-                 its replicas"
-            ),
-            Note::Fork { shard, node } => tracing::error!(
-                %shard, %node,
-                "this node and the other one have different committed entries: a restored disk has lost acknowledged writes"
-            ),
-            Note::Outvoted { shard } => self.send_event(NodeEvent::Outvoted(shard)),
-            Note::DigestMismatch { shard, index } => {
-                tracing::error!(%shard, index, "the replicas of a shard have different data")
-            }
-            Note::DiskStuck => self.storage.iter_mut().for_each(Storage::give_up),
-            Note::Admit { node } => self.send_event(NodeEvent::Admit(node)),
-            Note::Drained => {
-                tracing::info!("all leader transfers are complete");
-                self.send_event(NodeEvent::Drained);
-            }
-            other => tracing::warn!(?other, "note"),
-        }
-    }
-
-    /// If the channel is full, keeps the event for a later round, without duplicates.
-    fn send_event(&mut self, event: NodeEvent) {
-        if self.waiting_events.is_empty() {
-            match self.events.try_send(event) {
-                Ok(()) | Err(mpsc::error::TrySendError::Closed(_)) => {}
-                Err(mpsc::error::TrySendError::Full(event)) => self.waiting_events.push(event),
-            }
-        } else if self.waiting_events.len() < EVENT_QUEUE && !self.waiting_events.contains(&event) {
-            self.waiting_events.push(event);
-        }
-    }
-
     fn flush(&mut self) {
         // First the messages: a frame may tell a leader that the caches of clients are invalidated. And the result of
         // UNSUBSCRIBE discards messages before it.
@@ -932,9 +831,7 @@ impl<E: HostInterface> Loop<E> {
                 self.host.handle(now, HostInput::SendDropped { peer, channel });
             }
         }
-        for event in std::mem::take(&mut self.waiting_events) {
-            self.send_event(event);
-        }
+        self.events.flush();
     }
 }
 
