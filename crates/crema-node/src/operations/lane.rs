@@ -6,7 +6,7 @@
 //!   caller <-- oneshot <-- slab of waiting callers <-- Outbox of the lane <-- driver
 //! ```
 
-use super::window::{Permit, Progress};
+use super::window::Permit;
 use crate::driver::client::{Client, OpenConn, Stopped};
 use crema_core::MonoTime;
 use crema_shard::{ClientRequest, ClientResult, ConnId, Refusal, Token};
@@ -82,15 +82,11 @@ impl Drop for LaneEnd {
 
 impl Lane {
     /// Sets `all_closed` when the lane ends.
-    pub(super) async fn open(
-        client: &Client,
-        all_closed: &Arc<AtomicBool>,
-        progress: Arc<Progress>,
-    ) -> Result<Arc<Lane>, Stopped> {
+    pub(super) async fn open(client: &Client, all_closed: &Arc<AtomicBool>) -> Result<Arc<Lane>, Stopped> {
         let conn = client.open().await?;
         let lane = Arc::new(Lane { conn: conn.id(), state: Mutex::default(), wake: Notify::new() });
         let end = LaneEnd { lane: lane.clone(), all: all_closed.clone() };
-        tokio::spawn(lane.clone().run(client.clone(), conn, progress, end));
+        tokio::spawn(lane.clone().run(client.clone(), conn, end));
         Ok(lane)
     }
 
@@ -143,7 +139,7 @@ impl Lane {
     }
 
     /// Submits queued requests and delivers results, until the lane is closed or the driver has stopped.
-    async fn run(self: Arc<Self>, client: Client, conn: OpenConn, progress: Arc<Progress>, end: LaneEnd) {
+    async fn run(self: Arc<Self>, client: Client, conn: OpenConn, end: LaneEnd) {
         let outbox = conn.outbox();
         let mut sweep = tokio::time::interval(Duration::from_secs(1));
         sweep.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -164,9 +160,6 @@ impl Lane {
                 () = outbox.ready() => {}
             }
             outbox.take(&mut done, &mut reservations);
-            if done.iter().any(|(_, result)| matches!(result, ClientResult::Reply(reply) if !reply.is_drop())) {
-                progress.note(client.mono());
-            }
             {
                 let mut state = self.lock();
                 let answered =
@@ -174,7 +167,11 @@ impl Lane {
                 ready.extend(answered);
             }
             // Without the lock, because a woken caller may need it at once.
-            for (waiting, result) in ready.drain(..) {
+            let now = client.mono();
+            for (mut waiting, result) in ready.drain(..) {
+                if matches!(&result, ClientResult::Reply(reply) if !reply.is_drop()) {
+                    waiting.permit.note_progress(now);
+                }
                 let _ = waiting.answer.send(result);
             }
             // The results no longer count as memory of this lane.

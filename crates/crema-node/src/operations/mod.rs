@@ -13,17 +13,18 @@ use crate::error::{CacheError, Result, refusal};
 use bytes::Bytes;
 use crema_core::command::check_version;
 use crema_core::operation::blocking::Block;
+use crema_core::operation::cross_shard::CrossShard;
 use crema_core::operation::large::Uploaded;
 use crema_core::version::CROSS_SHARD_VERSION;
-use crema_core::{ClusterUuid, CodecError, MonoTime, Op, OpError, Reply, Slot, limits};
+use crema_core::{ClusterUuid, CodecError, MonoTime, Op, OpError, Reply, ShardId, Slot, limits};
 use crema_shard::client::request::{Request, Routing};
-use crema_shard::{ClientRequest, ClientResult, ReadLevel, Refusal, Target, Token, WaitSignal};
+use crema_shard::{ClientRequest, ClientResult, Destination, ReadLevel, Refusal, Target, Token, WaitSignal};
 use lane::Lane;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 use tokio::sync::Notify;
-use window::{Permit, Window};
+use window::{Demand, Permit, Window};
 
 pub(crate) const VIEW_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
@@ -56,7 +57,7 @@ pub(crate) struct Shared {
     next: AtomicUsize,
     /// Requests of watchers. On other connections, writes would wait for them.
     waiting: Arc<Lane>,
-    pub(crate) window: Window,
+    pub(crate) window: Arc<Window>,
     deadline: Duration,
     /// No new operations start, not even local reads.
     closed: Arc<AtomicBool>,
@@ -72,6 +73,8 @@ pub(crate) struct Shared {
 #[derive(Clone, Debug)]
 pub(crate) struct OwnedRequest {
     pub(crate) target: Target,
+    /// The only one, if the target does not name it.
+    pub(crate) shard: Option<ShardId>,
     pub(crate) write: bool,
     pub(crate) level: ReadLevel,
     pub(crate) needs_version: u32,
@@ -81,13 +84,14 @@ pub(crate) struct OwnedRequest {
 impl OwnedRequest {
     /// A linearizable read that all cluster versions know.
     pub(crate) fn new(target: Target, ops: Bytes) -> OwnedRequest {
-        OwnedRequest { target, write: false, level: ReadLevel::Linearizable, needs_version: 1, ops }
+        OwnedRequest { target, shard: None, write: false, level: ReadLevel::Linearizable, needs_version: 1, ops }
     }
 }
 
 impl From<Request> for OwnedRequest {
     fn from(request: Request) -> OwnedRequest {
-        OwnedRequest { write: request.load.write, ..OwnedRequest::new(request.target, request.ops) }
+        let (write, shard) = (request.load.write, request.load.to.and_then(Destination::shard));
+        OwnedRequest { write, shard, ..OwnedRequest::new(request.target, request.ops) }
     }
 }
 
@@ -100,10 +104,8 @@ impl CacheClient {
         let mut lanes = Vec::with_capacity(count + 1);
         let closed = Arc::new(AtomicBool::new(false));
         let window = Window::new(client.memory().clone());
-        for number in 0..=count {
-            // The replies of the last one only end long polls.
-            let progress = if number < count { window.progress.clone() } else { Arc::default() };
-            lanes.push(Lane::open(&client, &closed, progress).await.map_err(|Stopped| CacheError::Stopped)?);
+        for _ in 0..=count {
+            lanes.push(Lane::open(&client, &closed).await.map_err(|Stopped| CacheError::Stopped)?);
         }
         let waiting = lanes.pop().ok_or(CacheError::Stopped)?;
         Ok(CacheClient {
@@ -238,7 +240,7 @@ impl CacheClient {
     }
 
     pub(crate) async fn result_of(&self, request: OwnedRequest) -> Result<ClientResult> {
-        let OwnedRequest { target, write, level, needs_version, ops } = request;
+        let OwnedRequest { target, shard, write, level, needs_version, ops } = request;
         let shared = &*self.shared;
         let Ok(_in_flight) = self.begin() else {
             shared.client.let_others_run().await;
@@ -253,8 +255,12 @@ impl CacheClient {
         self.wait_for_shards(until).await?;
         check_version(shared.client.view().cluster_version, "this operation", needs_version)
             .map_err(|refused| CacheError::Invalid(refused.to_string()))?;
-        let (permit, deadline) =
-            shared.window.enter(&shared.client, (ops.len(), write), (deadline, shared.deadline)).await?;
+        let shard = match target {
+            Target::Slot(slot) if !CrossShard::uses_cross_shard_session(&ops) => shared.client.view().shard_of(slot),
+            _ => shard,
+        };
+        let demand = Demand { shard, request_bytes: ops.len(), is_write: write };
+        let (permit, deadline) = shared.window.enter(&shared.client, demand, (deadline, shared.deadline)).await?;
         let lane = &shared.lanes[shared.next.fetch_add(1, Ordering::Relaxed) % shared.lanes.len()];
         let is_blocking = matches!(target, Target::Slot(_)) && Block::of_request(&ops).is_some();
         let (conn, token) = (lane.conn, Token(0));
@@ -295,9 +301,7 @@ impl CacheClient {
                 self.0.close();
             }
         }
-        let Ok(lane) =
-            Lane::open(&self.shared.client, &Arc::default(), self.shared.window.progress.clone()).await.map(Closing)
-        else {
+        let Ok(lane) = Lane::open(&self.shared.client, &Arc::default()).await.map(Closing) else {
             return Some(ClientResult::NotApplied(Refusal::ShuttingDown));
         };
         // The lane would count these bytes only when its task wakes, up to a second later.

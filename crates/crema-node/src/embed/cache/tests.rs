@@ -7,7 +7,7 @@ use crate::embed::memberlist::{MemberlistConfig, MemberlistDiscovery, Memberlist
 use crate::node::StartError;
 use crate::node::config::{BindAddrs, GossipTuning};
 use crate::operations::lane::{MAX_DIRECT_REQUESTS, OVERDUE_AFTER, Slab, Waiting};
-use crate::operations::window::{Permit, UNITS};
+use crate::operations::window::Permit;
 use crate::operations::{LANES, OwnedRequest, READ_TIMED_OUT};
 use crate::testing::{PATIENCE, eventually, in_time, pace_clock};
 use crate::{EventReceiver, KeyRing, NodeId};

@@ -21,7 +21,7 @@ async fn thousands_of_callers_get_their_own_answers() {
         end.unwrap();
     }
     assert!(cache.shared.lanes.iter().all(|l| l.lock().waiting.len == 0), "no caller is waiting");
-    assert_eq!(cache.shared.window.free.available_permits() as u64, UNITS);
+    assert_eq!(cache.shared.window.used_bytes(), 0);
     drop(cache);
     let batches = tokio::task::spawn_blocking(move || driver.join().unwrap()).await.unwrap();
     assert!(batches <= 20_000);
@@ -281,7 +281,7 @@ async fn a_cancelled_shutdown_still_stops_the_node() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn requests_fill_half_of_the_pool_also_after_their_callers_stop_waiting() {
+async fn the_requests_of_a_shard_fill_half_of_the_window_also_after_their_callers_stop_waiting() {
     pace_clock();
     let (client, _driver) = fake_driver(Arc::new(ArcSwap::from_pointee(view(1))), |_| None);
     client.memory().set_limit(64 << 20);
@@ -292,8 +292,8 @@ async fn requests_fill_half_of_the_pool_also_after_their_callers_stop_waiting() 
         let call = cache.execute_encoded(Slot(0), true, set.clone());
         assert!(tokio::time::timeout(Duration::from_millis(1), call).await.is_err());
     }
-    assert_eq!(cache.shared.window.free.available_permits(), 0);
-    let error = cache.execute_encoded(Slot(0), false, Bytes::new()).await.unwrap_err();
+    assert_eq!(cache.shared.window.used_bytes().div_ceil(1 << 20), 16);
+    let error = cache.execute_encoded(Slot(0), true, set).await.unwrap_err();
     assert!(matches!(error, CacheError::NotApplied { .. }), "with a full window, nothing is executed: {error}");
 }
 
@@ -331,4 +331,39 @@ async fn operations_wait_for_the_window_beyond_their_deadline_while_others_get_r
         callers.spawn(async move { cache.execute_encoded(Slot(0), true, ops).await });
     }
     assert_eq!(callers.join_all().await, vec![Ok(Reply::Ok); 150]);
+}
+
+#[tokio::test]
+async fn stalled_shards_fail_their_operations_in_time_and_delay_no_other_shard() {
+    let healthy = Slot(16_000);
+    let (client, _driver) = fake_driver(Arc::new(ArcSwap::from_pointee(view(4))), move |request| {
+        (request.target == crema_shard::Target::Slot(healthy)).then_some(ClientResult::Reply(Reply::Ok))
+    });
+    let cache = CacheClient::open(client, Duration::from_millis(500)).await.unwrap();
+    let (mut stalled, ops) = (tokio::task::JoinSet::new(), Bytes::from(vec![0; 1 << 20]));
+    for i in 0..300 {
+        let (cache, ops) = (cache.clone(), ops.clone());
+        stalled.spawn(async move { cache.execute_encoded(Slot(i % 3 * 4_096), true, ops).await });
+    }
+    // Those that were sent end much later. The replies of the healthy shard must not keep the others until then.
+    let first = loop {
+        assert_eq!(cache.execute_encoded(healthy, true, ops.clone()).await, Ok(Reply::Ok));
+        if let Some(first) = stalled.try_join_next() {
+            break first.unwrap();
+        }
+    };
+    assert!(matches!(first, Err(CacheError::NotApplied { .. })), "{first:?}");
+    assert!((45 << 20..50 << 20).contains(&cache.shared.window.used_bytes()), "three parts, and as much is free");
+}
+
+#[tokio::test]
+async fn large_operations_of_more_shards_than_fit_all_get_their_turn() {
+    let (client, _driver) =
+        fake_driver(Arc::new(ArcSwap::from_pointee(view(16))), |_| Some(ClientResult::Reply(Reply::Ok)));
+    let cache = CacheClient::open(client, PATIENCE).await.unwrap();
+    let (mut callers, large) = (tokio::task::JoinSet::new(), Bytes::from(vec![0; 16 << 20]));
+    for (i, (cache, ops)) in std::iter::repeat_n((cache.clone(), large), 64).enumerate() {
+        callers.spawn(async move { cache.execute_encoded(Slot(i as u16 % 16 * 1_024), true, ops).await });
+    }
+    assert_eq!(callers.join_all().await, vec![Ok(Reply::Ok); 64]);
 }
