@@ -127,9 +127,34 @@ pub struct JobRequest {
     pub ops: Bytes,
     /// If set, the request is not executed and gets this error.
     pub refusal: Option<OpError>,
+    /// It gets an error if it uses a shard with one of these slots.
+    pub unsettled: UnsettledSlots,
+}
+
+/// The slots that unknown writes of a request's gateway can still change. See `docs/design/unknown-writes.md`.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct UnsettledSlots(Option<Arc<Vec<SlotRange>>>);
+
+impl UnsettledSlots {
+    /// Most requests have none, and need no memory for them.
+    #[inline]
+    pub fn new(ranges: Vec<SlotRange>) -> UnsettledSlots {
+        UnsettledSlots((!ranges.is_empty()).then(|| Arc::new(ranges)))
+    }
+
+    /// All of them.
+    #[inline]
+    pub fn ranges(&self) -> &[SlotRange] {
+        self.0.as_deref().map_or(&[], Vec::as_slice)
+    }
 }
 
 impl JobRequest {
+    /// A request without a reason to refuse it.
+    pub fn new(tag: SessionTag, ops: Bytes) -> JobRequest {
+        JobRequest { tag, ops, refusal: None, unsettled: UnsettledSlots::default() }
+    }
+
     /// Whether it is cross-shard, or has a script.
     pub(crate) fn is_for_job(&self) -> bool {
         OpsRef::trusted(&self.ops).is_ok_and(|ops| ops.has_script())

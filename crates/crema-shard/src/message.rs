@@ -51,8 +51,8 @@ pub use nodes::{AwaitCopies, MAX_CHANNEL_BYTES, MAX_SCRIPT_MESSAGES, NodeRequest
 pub(crate) use requests::NO_SHARD;
 pub(crate) use requests::only_op;
 pub use requests::{
-    Answer, CANCELLED_AT_ONCE, Request, RequestBody, decode_answers, decode_bulky_answer, decode_bulky_request,
-    decode_requests, encode_answer, encode_request,
+    Answer, CANCELLED_AT_ONCE, IncomingWrite, Request, RequestBody, decode_answers, decode_bulky_answer,
+    decode_bulky_request, decode_requests, encode_answer, encode_request,
 };
 pub use ticket::Ticket;
 pub use txn::{OfTxn, TxnReport, TxnStep};
@@ -559,7 +559,7 @@ mod tests {
             Request {
                 shard: ShardId(1),
                 id: 1,
-                body: RequestBody::Write { tag, ops: del.clone(), since: None },
+                body: RequestBody::Write { tag, ops: del.clone(), since: None, unsettled: Default::default() },
                 splits: 0,
             },
             Request { shard: ShardId(1), id: 2, body: RequestBody::Read { ops: get, room: 77 }, splits: 0 },

@@ -1,6 +1,7 @@
 //! Examples of the messages between nodes.
 
 use super::*;
+use crema_core::job::UnsettledSlots;
 use crema_core::{UploadId, UploadProgress};
 use crema_shard::message::{EntryId, HistoryStep, InterestStep, LeaseStep, Offer};
 
@@ -98,8 +99,9 @@ pub(super) fn requests() -> impl IntoIterator<Item = (&'static str, Request)> {
         TxnStep::Keep { 0: offer().source },
         TxnStep::Pass { 0: offer() },
     ];
+    let del = || encoded(Op::Del(Del { key: key() }));
     each_variant![
-        RequestBody::Write { tag: TAG, ops: encoded(Op::Del(Del { key: key() })), since: None },
+        RequestBody::Write { tag: TAG, ops: del(), since: None, unsettled: UnsettledSlots::default() },
         RequestBody::Read { ops: encoded(Op::Get(Get { key: key() })), room: 300 },
         RequestBody::LongRead { ops: encoded(Op::Get(Get { key: key() })), room: 300, most: 1 << 30 },
         RequestBody::OpenSession {},
@@ -111,14 +113,12 @@ pub(super) fn requests() -> impl IntoIterator<Item = (&'static str, Request)> {
         RequestBody::Copies { index: Some(crema_core::LogIndex(300)), on_disk: true },
     ]
     .into_iter()
-    .chain([(
-        "WriteSince",
-        RequestBody::Write {
-            tag: TAG,
-            ops: encoded(Op::Del(Del { key: key() })),
-            since: Some(crema_core::WallTime(1 << 40)),
+    .chain([("WriteSince", Vec::new()), ("WriteWithUnsettled", vec![SlotRange { start: 300, end: 4_096 }])].map(
+        |(name, slots)| {
+            let (since, unsettled) = (Some(crema_core::WallTime(1 << 40)), UnsettledSlots::new(slots));
+            (name, RequestBody::Write { tag: TAG, ops: del(), since, unsettled })
         },
-    )])
+    ))
     .chain(steps.map(|(name, step)| (name, RequestBody::Txn(Box::new((JOB, step))))))
     .map(|(name, body)| (name, Request { shard: SHARD, id: 300, body, splits: 0 }))
 }

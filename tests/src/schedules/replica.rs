@@ -14,7 +14,7 @@ use crema_shard::group::{Group, GroupInit, Machine, MayBegin};
 use crema_shard::leader::AnswerRooms;
 use crema_shard::leader::Read;
 use crema_shard::members::{Member as Placed, Members};
-use crema_shard::message::{Envelope, Ticket};
+use crema_shard::message::{Envelope, IncomingWrite, Ticket};
 use crema_shard::replica::Replica;
 use crema_shard::{Effects, ReadMode, message};
 use std::collections::BTreeMap;
@@ -62,7 +62,7 @@ impl OurReplica {
         let ops = CrossShard::of(&encode(Op::Del(Del { key: key() }))).request().expect("a short request");
         let tag = SessionTag { session: SessionId(0), seq: Seq(1), low: Seq(0) };
         let (ticket, mut out) = (self.ticket(Asked::Write(0)), Effects::default());
-        self.replica.write(ticket, (tag, 0), ops, crema_core::MonoTime(0), &mut out);
+        self.replica.write(ticket, IncomingWrite::new(tag, ops), crema_core::MonoTime(0), &mut out);
         out.host.answers.is_empty()
     }
 
@@ -81,7 +81,7 @@ impl OurReplica {
             let (cond, expire) = (SetCond::Always, SetExpire::Clear);
             let ops = encode(Op::Set(Set { key: key(), value: value.as_bytes(), cond, expire, get: false }));
             let ticket = self.ticket(Asked::Write(number));
-            self.replica.write(ticket, (tag, 0), ops, crema_core::MonoTime(0), &mut self.out);
+            self.replica.write(ticket, IncomingWrite::new(tag, ops), crema_core::MonoTime(0), &mut self.out);
         }
     }
 

@@ -116,7 +116,7 @@ impl Shards {
         let ((machine, tag), mut plain) = (&mut self.all[shard], EntryBuilder::new(self.now, 0));
         (tag.low, tag.seq) = (tag.seq, Seq(tag.seq.0 + 1));
         let entry = if OpsRef::trusted(&ops).is_ok_and(|ops| ops.has_script()) {
-            let job = machine.job(self.now, 0, vec![JobRequest { tag: *tag, ops, refusal: None }], Reserve::default());
+            let job = machine.job(self.now, 0, vec![JobRequest::new(*tag, ops)], Reserve::default());
             job.run(&mut WithoutScripts, std::rc::Rc::new(OnlyOwnShard)).entry
         } else {
             plain.push(*tag, &ops);

@@ -261,7 +261,10 @@ pub const HUNTS: [Hunt; 80] = [
 ];
 
 /// Random faults seldom meet these. A scenario or a schedule finds each.
-pub const IN_SCENARIOS: [Mutant; 80] = [
+pub const IN_SCENARIOS: [Mutant; 83] = [
+    Mutant::ReadBeforeUnknownPop,
+    Mutant::MergeForgetsFences,
+    Mutant::ScriptBeforeUnknownWrite,
     Mutant::ReadBeforeUnknownWrite,
     Mutant::LeaseBeforeUnknownWrite,
     Mutant::FenceIgnored,

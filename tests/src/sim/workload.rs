@@ -372,7 +372,7 @@ impl Workload {
         command: Command,
         patience: Duration,
     ) -> Option<usize> {
-        let (ops, mut names_key) = (command.encode(key), false);
+        let (ops, mut is_linearizable) = (command.encode(key), false);
         let token = match command {
             Command::GetRelaxed { max_age_ms } => {
                 let level = max_age_ms.map_or(ReadLevel::Local, |ms| ReadLevel::Bounded(Duration::from_millis(ms)));
@@ -384,7 +384,7 @@ impl Workload {
             _ => {
                 let is_script = self.active && self.rng.permille(self.scripts);
                 let script = is_script.then(|| scripts::as_script(&command, key)).flatten();
-                names_key = script.is_none();
+                is_linearizable = true;
                 let (write, ops) = script.map_or((command.is_write(), ops), |script| (true, script));
                 // Nothing here keeps cross-shard requests in order with others.
                 let is_cross_shard = self.active
@@ -409,8 +409,11 @@ impl Workload {
         let place = self.history.len();
         // Earlier cluster versions make no such promise.
         if world.host(gateway).is_some_and(|host| host.view().cluster_version >= FENCE_VERSION) {
-            let places =
-                if command.is_write() { Some(&mut self.gateways) } else { names_key.then_some(&mut self.claims.reads) };
+            let places = if command.is_write() {
+                Some(&mut self.gateways)
+            } else {
+                is_linearizable.then_some(&mut self.claims.reads)
+            };
             places.into_iter().for_each(|places| _ = places.insert(place, (gateway, world.process(gateway))));
         }
         let (key, call_ns) = (key.to_owned(), world.now());

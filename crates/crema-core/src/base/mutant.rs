@@ -324,13 +324,19 @@ pub enum Mutant {
     FenceIgnored,
     /// The child of a split has no fences.
     ChildForgetsFences,
+    /// A script reads an undeclared key that an unknown write of its gateway can still change.
+    ScriptBeforeUnknownWrite,
+    /// A read does not wait until a blocking command that has ended as unknown has given its element back.
+    ReadBeforeUnknownPop,
+    /// A merge drops the fences of the absorbed shard.
+    MergeForgetsFences,
     /// The deadline of a request runs while it waits for its turn.
     QueueUsesDeadline,
 }
 
 impl Mutant {
     /// All faults.
-    pub const ALL: [Mutant; 160] = [
+    pub const ALL: [Mutant; 163] = [
         Mutant::AckBeforeApply,
         Mutant::ReusedReadContext,
         Mutant::PersistAfterSend,
@@ -490,6 +496,9 @@ impl Mutant {
         Mutant::LeaseBeforeUnknownWrite,
         Mutant::FenceIgnored,
         Mutant::ChildForgetsFences,
+        Mutant::ScriptBeforeUnknownWrite,
+        Mutant::ReadBeforeUnknownPop,
+        Mutant::MergeForgetsFences,
         Mutant::QueueUsesDeadline,
     ];
 }

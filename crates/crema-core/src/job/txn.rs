@@ -318,7 +318,7 @@ impl<'j> Runner<'j> {
                 Some(_) => request.refusal,
             };
             let ops = CrossShard::rewrap(&request.ops, [&[1], encoded].concat().into());
-            let command = JobRequest { tag: request.tag.after(replies.count), ops, refusal };
+            let command = JobRequest { refusal, ..JobRequest::new(request.tag.after(replies.count), ops) };
             match self.run(&command) {
                 // The block of replies would be a further copy.
                 Ok(reply) if replies.count == 0 && reply.size() >= TARGET_ENTRY_BYTES => return Ok((reply, true)),
@@ -381,6 +381,7 @@ impl<'j> Runner<'j> {
             }
             _ => self.execute(block.iter(), block.len())?,
         };
+        self.check_settled(request)?;
         // `Decide` has the replies, and perhaps all effects.
         let most = if write_set.allows_large() { MAX_UPLOAD_BYTES - PLAIN_EFFECTS_BYTES } else { PLAIN_EFFECTS_BYTES };
         if write_set.effects_bytes() + reply.size() > most {
@@ -436,6 +437,21 @@ impl<'j> Runner<'j> {
         write_set.memory.borrow_mut().count_decided_reply(bytes, most)?;
         self.check_memory(may_overdraw)?;
         Ok(if count == 1 { replies.swap_remove(0) } else { Reply::Array(replies) })
+    }
+
+    /// Refuses a request that may have read a key before an unknown write of its gateway.
+    fn check_settled(&self, request: &JobRequest) -> Result<(), OpError> {
+        let (members, unsettled) = (self.write_set.members.borrow(), request.unsettled.ranges());
+        let is_unsettled = |number: &&usize| {
+            unsettled.iter().any(|slots| !slots.intersection(members.all[**number].locked.range).is_empty())
+        };
+        match members.touched.iter().find(is_unsettled).filter(|_| !planted(Mutant::ScriptBeforeUnknownWrite)) {
+            None => Ok(()),
+            Some(&number) => {
+                let shard = if number == OWN_SHARD { self.own_shard } else { members.all[number].shard };
+                Err(OpError::Unavailable { shard, why: Unavailable::Busy })
+            }
+        }
     }
 
     fn check_memory(&mut self, may_overdraw: bool) -> Result<(), Unfinished> {

@@ -163,7 +163,9 @@ impl StateMachine {
         own.commits.inherited.retain(|(participant, _)| *participant != shard);
         own.splits.inherited_until = Some(LogTime(self.log_time.0 + SESSION_REPLY_MS));
         own.trackers.unite(trackers);
-        own.fences.unite(right.extras.fences);
+        if !planted(Mutant::MergeForgetsFences) {
+            own.fences.unite(right.extras.fences);
+        }
 
         own.waiters.unite(waiters, position);
         own.changes.absorb(changes, (Slot(right.range.start), end), self.log_time);

@@ -4,6 +4,7 @@ use crate::effect::{ClientResult, Completion};
 use crate::input::{ClientRequest, ConnId, ReadLevel, Token};
 use crate::memory::Reservation;
 use bytes::Bytes;
+use crema_core::job::UnsettledSlots;
 use crema_core::{MonoTime, ShardId};
 use std::hash::{Hash, Hasher};
 use std::num::NonZeroU64;
@@ -121,6 +122,8 @@ pub struct ShardRequest {
     pub(crate) arrived: MonoTime,
     /// It fails when its shard has made no progress for so long.
     pub(crate) patience: Duration,
+    /// The gateway sets this when it admits the request.
+    pub(crate) unsettled: UnsettledSlots,
 }
 
 impl ShardRequest {
@@ -136,8 +139,26 @@ impl ShardRequest {
     #[inline]
     pub(crate) fn write(from: (Requester, Token), to: Destination, ops: Bytes, deadline: MonoTime) -> ShardRequest {
         let ((requester, token), level) = (from, ReadLevel::Linearizable);
-        let (arrived, patience) = Default::default();
-        ShardRequest { requester, token, to, write: true, level, ops, room: 0, deadline, rank: None, arrived, patience }
+        let (room, rank, arrived, patience, unsettled) = Default::default();
+        ShardRequest {
+            requester,
+            token,
+            to,
+            write: true,
+            level,
+            ops,
+            room,
+            deadline,
+            rank,
+            arrived,
+            patience,
+            unsettled,
+        }
+    }
+
+    /// Whether it undoes the try of a cross-shard blocking command, so that it must come after that try.
+    pub(crate) fn gives_elements_back(&self) -> bool {
+        self.requester == Requester::CrossShardWaits && self.to.shard().is_some()
     }
 
     /// Names it among all open requests.

@@ -200,7 +200,7 @@ mod tests {
 
     fn write(ms: u64) -> RequestBody {
         let tag = SessionTag { session: SessionId(1), seq: Seq(1), low: Seq(0) };
-        RequestBody::Write { tag, ops: "".into(), since: Some(WallTime(ms)) }
+        RequestBody::Write { tag, ops: "".into(), since: Some(WallTime(ms)), unsettled: Default::default() }
     }
 
     fn with_a_write_behind_an_opening() -> AgeOrder {

@@ -126,8 +126,9 @@ impl Host {
             return self.cx.out.host.answers.extend(answer.map(|answer| (r.shard, ticket, answer)));
         }
         match r.body {
-            RequestBody::Write { tag, ops, .. } => {
-                self.cx.replicas.write(r.shard, ticket, (tag, r.splits), ops, now, &mut self.cx.out)
+            RequestBody::Write { tag, ops, unsettled, .. } => {
+                let write = crate::message::IncomingWrite { tag, ops, splits: r.splits, unsettled };
+                self.cx.replicas.write(r.shard, ticket, write, now, &mut self.cx.out)
             }
             RequestBody::Read { ops, room } => {
                 self.cx.replicas.read(r.shard, ticket, ops, (room, r.splits), &mut self.cx.out)

@@ -41,7 +41,7 @@ pub(crate) use waiters::EndedProcesses;
 
 use crate::effect::{Effects, LoggedMessage};
 use crate::group::Group;
-use crate::message::{Answer, Ticket, Usage, only_op};
+use crate::message::{Answer, IncomingWrite, Ticket, Usage, only_op};
 use bytes::Bytes;
 use crema_core::extras::splits::{Merge, Split};
 use crema_core::mutant::{Mutant, planted};
@@ -134,8 +134,7 @@ impl Leader {
         &mut self,
         group: &mut Group,
         ticket: Ticket,
-        (tag, splits): (SessionTag, u32),
-        ops: Bytes,
+        IncomingWrite { tag, ops, splits, unsettled }: IncomingWrite,
         now: MonoTime,
         out: &mut Effects,
     ) {
@@ -163,7 +162,7 @@ impl Leader {
         }
         let script = has_script.then(|| QueuedScript { since: self.scripts.clock(), refusal: None, is_cross_shard });
         let room = if is_cross_shard { 0 } else { self.memory.room_for(group, tag, &ops) };
-        let mut write = QueuedWrite { ticket, tag, ops, script, room, splits };
+        let mut write = QueuedWrite { ticket, tag, ops, script, room, splits, unsettled };
         if full_disks::is_full(group) {
             if planted(Mutant::RefusalSkipsLog) {
                 let error = crema_core::Outcome::Reply(crema_core::Reply::Error(crema_core::OpError::DiskFull));

@@ -4,6 +4,7 @@ use crate::group::Group;
 use crate::message::Ticket;
 use crate::message::request_ids::is_of_cross_shard_session;
 use bytes::Bytes;
+use crema_core::job::UnsettledSlots;
 use crema_core::limits::PLAIN_REQUEST_BYTES;
 use crema_core::{Incarnation, OpError, SessionTag};
 use std::ops::{Index, IndexMut};
@@ -66,6 +67,7 @@ pub(super) struct QueuedWrite {
     pub(super) room: u64,
     /// See [`crate::message::Request::splits`].
     pub(super) splits: u32,
+    pub(super) unsettled: UnsettledSlots,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -213,7 +215,7 @@ mod tests {
     fn write(id: u64, splits: u32) -> Queued {
         let ticket = Ticket { origin: NodeId(1), process: Process::default(), id };
         let (tag, ops) = (SessionTag { session: SessionId(1), seq: Seq(id), low: Seq(0) }, Bytes::from_static(b"four"));
-        Queued::Write(QueuedWrite { ticket, tag, ops, script: None, room: 10, splits })
+        Queued::Write(QueuedWrite { ticket, tag, ops, script: None, room: 10, splits, unsettled: Default::default() })
     }
 
     fn ids(items: &[Queued]) -> Vec<Option<u64>> {

@@ -229,6 +229,7 @@ impl JobScheduler {
             tag: write.tag,
             ops: write.ops.clone(),
             refusal: self.refusal_of(group, write, late),
+            unsettled: write.unsettled.clone(),
         };
         let mut requests: Vec<_> = queues[source].writes().map(request).take(writes).collect();
         // Errors must not wait for a further script, which may be long, too.

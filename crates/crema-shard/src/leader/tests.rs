@@ -44,7 +44,13 @@ impl Rig {
     /// `id` is also its number in the session.
     pub(crate) fn write(&mut self, id: u64, command: &str) {
         let tag = SessionTag { session: self.session, seq: Seq(id), low: Seq(0) };
-        self.leader.write(&mut self.group, ticket(id), (tag, 0), ops(command), at(0).mono, &mut self.out);
+        self.leader.write(
+            &mut self.group,
+            ticket(id),
+            crate::message::IncomingWrite::new(tag, ops(command)),
+            at(0).mono,
+            &mut self.out,
+        );
     }
 
     fn read(&mut self, id: u64, command: &str) {

@@ -1,11 +1,12 @@
 //! Requests of a gateway to a shard's leader, and their answers.
 
 use super::{NodeRequest, OfTxn, TxnReport, TxnStep, as_bytes, read};
-use crate::limits::bounded_vec;
+use crate::limits::{MAX_SHARDS, bounded_vec};
 use bytes::Bytes;
+use crema_core::job::UnsettledSlots;
 use crema_core::reply::{decode_outcome, encode_outcome};
 use crema_core::wire::put;
-use crema_core::{CodecError, LogIndex, NodeId, Outcome, SessionTag, ShardId, Term, WallTime};
+use crema_core::{CodecError, LogIndex, NodeId, Outcome, SessionTag, ShardId, SlotRange, Term, WallTime};
 use serde::{Deserialize, Serialize};
 
 /// Each request and answer on the wire has a field for its shard. This is its value for [`Request::to_node`].
@@ -22,6 +23,8 @@ pub enum RequestBody {
         ops: Bytes,
         /// When the gateway got it. `None` before cluster version 17.
         since: Option<WallTime>,
+        /// None before cluster version 18.
+        unsettled: UnsettledSlots,
     },
     /// A linearizable read.
     Read {
@@ -67,6 +70,26 @@ pub enum RequestBody {
     },
 }
 
+/// What a leader needs of a [`RequestBody::Write`].
+#[derive(Clone, Debug)]
+pub struct IncomingWrite {
+    /// Session and sequence number.
+    pub tag: SessionTag,
+    /// Operations.
+    pub ops: Bytes,
+    /// See [`Request::splits`].
+    pub splits: u32,
+    /// For its job.
+    pub unsettled: UnsettledSlots,
+}
+
+impl IncomingWrite {
+    /// For a shard that has never split.
+    pub fn new(tag: SessionTag, ops: Bytes) -> IncomingWrite {
+        IncomingWrite { tag, ops, splits: 0, unsettled: UnsettledSlots::default() }
+    }
+}
+
 /// Limit of [`RequestBody::Cancel`].
 pub const CANCELLED_AT_ONCE: usize = 4096;
 
@@ -92,9 +115,8 @@ impl Request {
     /// Approximate size.
     pub fn size(&self) -> usize {
         32 + match &self.body {
-            RequestBody::Write { ops, .. } | RequestBody::Read { ops, .. } | RequestBody::LongRead { ops, .. } => {
-                ops.len()
-            }
+            RequestBody::Write { ops, unsettled, .. } => ops.len() + 6 * unsettled.ranges().len(),
+            RequestBody::Read { ops, .. } | RequestBody::LongRead { ops, .. } => ops.len(),
             RequestBody::PubSub { request } => request.len(),
             RequestBody::Cancel { ids } => 10 * ids.len(),
             RequestBody::Txn(step) => 48 + step.1.size(),
@@ -146,6 +168,14 @@ enum WireBody<'a> {
         #[serde(serialize_with = "as_bytes")]
         ops: &'a [u8],
     },
+    WriteWithUnsettled {
+        tag: SessionTag,
+        since: Option<WallTime>,
+        #[serde(deserialize_with = "bounded_vec::<_, _, { MAX_SHARDS as usize }>")]
+        slots: Vec<SlotRange>,
+        #[serde(serialize_with = "as_bytes")]
+        ops: &'a [u8],
+    },
 }
 
 #[derive(Serialize, Deserialize)]
@@ -159,8 +189,11 @@ struct WireRequest<'a> {
 /// Appends a request to a frame.
 pub fn encode_request(out: &mut Vec<u8>, r: &Request) {
     let body = match &r.body {
-        RequestBody::Write { tag, ops, since: None } => WireBody::Write { tag: *tag, ops },
-        RequestBody::Write { tag, ops, since: Some(since) } => WireBody::WriteSince { tag: *tag, since: *since, ops },
+        RequestBody::Write { tag, ops, since, unsettled } => match (*since, unsettled.ranges()) {
+            (None, []) => WireBody::Write { tag: *tag, ops },
+            (Some(since), []) => WireBody::WriteSince { tag: *tag, since, ops },
+            (since, slots) => WireBody::WriteWithUnsettled { tag: *tag, since, slots: slots.to_vec(), ops },
+        },
         RequestBody::Read { ops, room } => WireBody::Read { ops, room: *room },
         RequestBody::LongRead { ops, room, most } => WireBody::LongRead { ops, room: *room, most: *most },
         RequestBody::OpenSession => WireBody::OpenSession,
@@ -181,6 +214,10 @@ pub fn encode_request(out: &mut Vec<u8>, r: &Request) {
 pub fn decode_requests(frame: &Bytes) -> Result<Vec<Request>, CodecError> {
     let mut rest: &[u8] = frame;
     let (mut out, mut splits) = (Vec::new(), 0);
+    let write = |tag, ops: &[u8], since, slots| {
+        let unsettled = UnsettledSlots::new(slots);
+        crema_core::OpsRef::parse(ops).map(|_| RequestBody::Write { tag, ops: frame.slice_ref(ops), since, unsettled })
+    };
     while !rest.is_empty() {
         let w: WireRequest<'_> = read(&mut rest)?;
         let body = match w.body {
@@ -188,11 +225,9 @@ pub fn decode_requests(frame: &Bytes) -> Result<Vec<Request>, CodecError> {
                 splits = known;
                 continue;
             }
-            WireBody::Write { tag, ops } | WireBody::WriteSince { tag, ops, .. } => {
-                crema_core::OpsRef::parse(ops)?;
-                let since = if let WireBody::WriteSince { since, .. } = w.body { Some(since) } else { None };
-                RequestBody::Write { tag, ops: frame.slice_ref(ops), since }
-            }
+            WireBody::Write { tag, ops } => write(tag, ops, None, Vec::new())?,
+            WireBody::WriteSince { tag, since, ops } => write(tag, ops, Some(since), Vec::new())?,
+            WireBody::WriteWithUnsettled { tag, since, slots, ops } => write(tag, ops, since, slots)?,
             WireBody::Read { ops, room } => RequestBody::Read { ops: checked_read(frame, ops)?, room },
             WireBody::LongRead { ops, room, most } => {
                 RequestBody::LongRead { ops: checked_read(frame, ops)?, room, most }

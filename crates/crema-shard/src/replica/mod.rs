@@ -19,7 +19,7 @@ use crate::group::{Activity, Group, GroupClock, Leadership, Machine, MayBegin, N
 use crate::input::JobId;
 use crate::leader::{EndedProcesses, Leader, MemoryShare, Read};
 use crate::members::{Member, Members};
-use crate::message::{Answer, Chunk, Envelope, Ticket, TxnStep, Usage};
+use crate::message::{Answer, Chunk, Envelope, IncomingWrite, Ticket, TxnStep, Usage};
 use crate::reshape::merge::{self, Handover};
 use crate::reshape::split::Children;
 use crate::timing::Timing;
@@ -29,7 +29,7 @@ use crema_core::extras::splits::Merge;
 use crema_core::mutant::{Mutant, planted};
 use crema_core::{
     EvictionPolicy, Incarnation, LogIndex, LogTime, MonoTime, NodeId, Now, Process, ReadResult, ReplicaId, Reply,
-    SessionTag, ShardId, StateMachine, TxnId,
+    ShardId, StateMachine, TxnId,
 };
 
 /// One copy of one shard, or of the cluster's table.
@@ -177,8 +177,8 @@ impl Replica {
     }
 
     /// Takes a write of a session. A refused write is certainly not executed.
-    pub fn write(&mut self, ticket: Ticket, tag: (SessionTag, u32), ops: Bytes, now: MonoTime, out: &mut Effects) {
-        self.serve(ticket, out, |leading, group, out| leading.leader.write(group, ticket, tag, ops, now, out));
+    pub fn write(&mut self, ticket: Ticket, write: IncomingWrite, now: MonoTime, out: &mut Effects) {
+        self.serve(ticket, out, |leading, group, out| leading.leader.write(group, ticket, write, now, out));
     }
 
     /// Opens the session with this name.

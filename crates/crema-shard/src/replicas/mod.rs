@@ -18,7 +18,9 @@ use crate::leader::Read;
 use crate::leader::{AnswerRooms, MemoryOptions};
 use crate::links::link::Room;
 use crate::members::Member;
-use crate::message::{Answer, Body, Channel, Chunk, ChunkAck, Envelope, Ticket, encode_chunk, encode_chunk_ack};
+use crate::message::{
+    Answer, Body, Channel, Chunk, ChunkAck, Envelope, IncomingWrite, Ticket, encode_chunk, encode_chunk_ack,
+};
 use crate::replica::{Leading, Replica};
 use crate::timing::Timing;
 use crate::txn::Led;
@@ -26,7 +28,7 @@ use bytes::Bytes;
 use crema_core::job::JobResult;
 use crema_core::mutant::{Mutant, planted};
 use crema_core::state_machine::Removed;
-use crema_core::{Incarnation, MonoTime, NodeId, Now, Process, ReplicaId, SessionTag, ShardId, StateMachine, Term};
+use crema_core::{Incarnation, MonoTime, NodeId, Now, Process, ReplicaId, ShardId, StateMachine, Term};
 use space::{CheckpointTurns, DiskNeeds};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::RangeInclusive;
@@ -456,23 +458,15 @@ impl Replicas {
     }
 
     /// Takes a write, or answers `Busy` if too many are uncommitted.
-    pub fn write(
-        &mut self,
-        shard: ShardId,
-        ticket: Ticket,
-        tag: (SessionTag, u32),
-        ops: Bytes,
-        now: Now,
-        out: &mut Effects,
-    ) {
+    pub fn write(&mut self, shard: ShardId, ticket: Ticket, write: IncomingWrite, now: Now, out: &mut Effects) {
         // The last one may exceed the limit, so that small writes cannot keep a large one out for ever.
         let fills_disk = self.disks.max_backlog.is_some_and(|most| self.backlog as u64 > most);
         if self.backlog >= self.max_backlog() || fills_disk {
             out.host.answers.push((shard, ticket, Answer::Busy));
             return;
         }
-        self.backlog += ops.len();
-        self.request(shard, ticket, out, |r, out| r.write(ticket, tag, ops, now.mono, out));
+        self.backlog += write.ops.len();
+        self.request(shard, ticket, out, |r, out| r.write(ticket, write, now.mono, out));
     }
 
     /// Takes the result of a job.

@@ -321,7 +321,7 @@ impl Recorder {
             return self.batch(&ops, 1);
         }
         (self.tag.low, self.tag.seq) = (self.tag.seq, Seq(self.tag.seq.0 + 1));
-        let request = JobRequest { tag: self.tag, ops, refusal: None };
+        let request = JobRequest::new(self.tag, ops);
         self.append(
             run_job(self.shard.job(self.now, WALL_OFFSET, vec![request], Default::default()), Rc::new(OnlyOwnShard))
                 .entry,

@@ -13,7 +13,7 @@ pub type Gateway = (NodeId, u64);
 pub struct CheckedPlaces {
     /// The writes that a gateway has reported as unknown.
     pub unknown: Vec<(usize, Gateway)>,
-    /// The linearizable reads that name their key.
+    /// The linearizable reads, also those in scripts.
     pub reads: BTreeMap<usize, Gateway>,
 }
 

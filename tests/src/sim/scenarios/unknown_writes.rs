@@ -28,6 +28,20 @@ impl Scenario {
         assert!(text.starts_with("-UNKNOWN"), "{write}: {text}");
     }
 
+    /// The write becomes unknown while it waits in the network, and so does what follows it to that node.
+    fn delay(&mut self, node: NodeId, to: NodeId, write: &str) {
+        // If a heartbeat is delayed with it, the node finds a relay.
+        let is_unknown = (0..3).any(|_| {
+            self.run(17);
+            self.world.conditions.lags.insert((node, to), 5_000 * MS);
+            let write = self.begin(node, write);
+            self.run(5);
+            self.world.conditions.lags.clear();
+            self.text_of(write).starts_with("-UNKNOWN")
+        });
+        assert!(is_unknown);
+    }
+
     /// As a client that follows the manual. It reads under the lease if it may.
     fn first_answer(&mut self, node: NodeId, key: &str) -> ClientResult {
         let mut answers = (0..200).map(|_| {
@@ -113,11 +127,7 @@ fn a_fence_follows_its_slots_through_a_split() {
         let (node, coordinator) = (s.leader(), s.world.leader(ShardId(3)).unwrap());
         assert_eq!(s.reply_to(node, "incr a"), ":1");
         // A split needs all leaders, so the script waits in the network.
-        s.world.conditions.lags.insert((node, coordinator), 4_000 * MS);
-        let script = s.begin(node, UNDECLARED);
-        s.run(5);
-        s.world.conditions.lags.clear();
-        assert!(s.text_of(script).starts_with("-UNKNOWN"));
+        s.delay(node, coordinator, UNDECLARED);
         let first = s.first_answer(node, "b");
         s.world.reshape(node, Change::Split(SHARD, Slot(100)));
         s.wait(500, "the split", |world| has_shards(world, 5));
@@ -143,4 +153,96 @@ fn only_the_keys_of_a_plain_write_wait_and_fences_end_with_their_writes() {
     s.world.resume(paused);
     s.run(3_000);
     assert!(s.world.host(node).unwrap().view().shards.iter().all(|shard| !shard.has_unknown_write));
+}
+
+#[test]
+fn a_script_that_reads_an_undeclared_key_does_not_pass_its_unknown_write() {
+    finds(Mutant::ScriptBeforeUnknownWrite, |seed| {
+        let mut s = cluster(Options { seed, nodes: 4, replication: 1, ..Options::default() });
+        let [node, owner] = [1, 3].map(|shard| s.world.leader(ShardId(shard)).unwrap());
+        assert_eq!(s.reply_to(node, "incr a"), ":1");
+        // The coordinator of the script, shard 0, has a quick way to shard 3.
+        s.delay(node, owner, "incr a");
+        let read = "eval return(redis.call('get','a')) 1 b";
+        let mut answers = (0..400).map(|_| (s.reply_to(node, read), s.run(10)).0);
+        let first = answers.find(|text| !text.contains("not executed")).expect("an answer");
+        s.run(3_000);
+        s.reply_to(node, read) == first
+    });
+}
+
+#[test]
+fn sort_by_a_pattern_does_not_pass_an_unknown_write() {
+    finds(Mutant::ReadBeforeUnknownWrite, |seed| {
+        let mut s = cluster(Options { seed, nodes: 4, replication: 1, ..Options::default() });
+        let [node, owner] = [1, 3].map(|shard| s.world.leader(ShardId(shard)).unwrap());
+        assert_eq!([s.reply_to(node, "rpush b a"), s.reply_to(node, "incr a")], [":1", ":1"]);
+        s.delay(node, owner, "incr a");
+        let read = "sort b by nosort get *";
+        let first = (0..9).map(|_| s.reply_to(node, read)).find(|text| text.starts_with('*')).expect("an answer");
+        s.run(3_000);
+        s.reply_to(node, read) == first
+    });
+}
+
+#[test]
+fn scripts_go_on_in_the_healthy_shards() {
+    for write in ["incr a", UNDECLARED, "blpop a 0"] {
+        let mut s = cluster(Options { nodes: 4, replication: 1, ..Options::default() });
+        let (node, paused) = (s.leader(), s.world.leader(ShardId(3)).unwrap());
+        if write.starts_with("blpop") {
+            assert_eq!(s.reply_to(node, "rpush a 1 2"), ":2");
+        }
+        s.lose(node, write, &[paused]);
+        let began = s.world.now();
+        assert_eq!(s.reply_to(node, "eval return(1) 1 c"), ":1", "{write}");
+        assert!(s.world.now() - began <= 100 * MS, "{write}");
+        assert_eq!(s.reply_to(node, "eval return(redis.call('incr','d')) 1 c"), ":1", "{write}");
+    }
+}
+
+#[test]
+fn a_read_waits_until_an_unknown_pop_has_given_its_element_back() {
+    finds(Mutant::ReadBeforeUnknownPop, |seed| {
+        ["blpop a 0", "blpop b a 0"].into_iter().all(|pop| {
+            let mut s = cluster(Options { seed, ..Options::default() });
+            let node = s.others(s.world.leader(ShardId(3)).unwrap())[seed as usize % 2];
+            assert_eq!(s.reply_to(node, "rpush a 1 2"), ":2");
+            let paused = s.others(node);
+            s.lose(node, pop, &paused);
+            paused.into_iter().for_each(|node| s.world.resume(node));
+            let first = (0..9).map(|_| s.reply_to(node, "llen a")).find(|text| text.starts_with(':'));
+            first.expect("an answer") == ":1"
+        })
+    });
+}
+
+#[test]
+fn an_unknown_pop_over_shards_keeps_no_key_of_a_healthy_shard() {
+    let mut s = cluster(Options { nodes: 4, replication: 1, ..Options::default() });
+    let [paused, node] = [0, 1].map(|shard| s.world.leader(ShardId(shard)).unwrap());
+    assert_eq!(s.reply_to(node, "rpush a 1 2"), ":2");
+    s.lose(node, "blpop b a 0", &[paused]);
+    let began = s.world.now();
+    assert_eq!(s.reply_to(node, "llen a"), ":1");
+    assert!(s.world.now() - began <= 100 * MS);
+    s.world.resume(paused);
+    s.run(3_000);
+    assert_eq!(s.reply_to(node, "llen a"), ":1");
+}
+
+#[test]
+fn a_fence_stays_through_a_merge() {
+    finds(Mutant::MergeForgetsFences, |seed| {
+        let mut s = cluster(Options { seed, nodes: 5, ..Options::default() });
+        let [node, coordinator] = [1, 3].map(|shard| s.world.leader(ShardId(shard)).unwrap());
+        assert_eq!(s.reply_to(node, "incr a"), ":1");
+        s.run(3_000);
+        s.delay(node, coordinator, "eval redis.call('incr','c') 1 a");
+        // Only the right shard gets the fence.
+        let first = s.first_answer(node, "c");
+        s.world.reshape(node, Change::Merge(SHARD, ShardId(1)));
+        s.wait(1_900, "the merge", |world| has_shards(world, 3));
+        s.stays(node, "c", &first)
+    });
 }

@@ -92,7 +92,7 @@ fn failed(error: OpError) -> Outcome {
 impl Rig {
     /// Takes each request with its distance from the last executed one.
     fn numbered_job(&self, ms: u64, requests: impl IntoIterator<Item = (u64, Bytes)>, headroom: u64) -> Job {
-        let request = |(n, ops)| JobRequest { tag: tag(self.session, self.seq + n, self.seq), ops, refusal: None };
+        let request = |(n, ops)| JobRequest::new(tag(self.session, self.seq + n, self.seq), ops);
         self.m.job(
             LogTime(T + ms),
             0,
@@ -270,7 +270,7 @@ fn a_watched_key_counts_for_only_one_condition_of_a_cross_shard_request() {
         let mut ops = vec![if_unchanged(1); conditions];
         ops.push(IncrBy { key: key(b"k"), by: 1 }.into());
         let ops = CrossShard::of(&encode_ops(&ops).unwrap()).request().unwrap();
-        let request = JobRequest { tag: tag(r.session, r.seq + 1, r.seq), ops, refusal: None };
+        let request = JobRequest::new(tag(r.session, r.seq + 1, r.seq), ops);
         let job =
             r.m.txn_job(Default::default(), (LogTime(T), 0), vec![request], Reserve::default(), Default::default());
         r.commit(&job.run(&mut Lines, Rc::new(OnlyOwnShard)));
@@ -286,8 +286,8 @@ fn a_transaction_executes_no_part_of_a_run_behind_a_dropped_write() {
         let one = crate::Run::of(&incr, &mut Vec::new()).unwrap().request();
         let three = crate::Run::join([(); 3].into_iter().filter_map(|()| crate::Run::of_request(&one)));
         let requests = vec![
-            JobRequest { tag: tag(r.session, 1, 0), ops: encode_ops(&[incr]).unwrap(), refusal: Some(error) },
-            JobRequest { tag: tag(r.session, 2, 0), ops: three, refusal: None },
+            JobRequest { refusal: Some(error), ..JobRequest::new(tag(r.session, 1, 0), encode_ops(&[incr]).unwrap()) },
+            JobRequest::new(tag(r.session, 2, 0), three),
         ];
         let job = r.m.txn_job(Default::default(), (LogTime(T), 0), requests, Reserve::default(), Default::default());
         r.commit(&job.run(&mut Lines, Rc::new(OnlyOwnShard)));
@@ -335,7 +335,7 @@ fn the_keys_of_an_uploaded_script_take_the_place_of_its_chunks() {
         r.op(UploadChunk { id, total: request.len() as u64, at: 0, bytes: &request }.into());
         r.next(&crate::encode_set_limits(LogTime(T), MemoryLimits { max_bytes: r.m.used(), policy }));
         let ops = Uploaded { may_have_scripts: true, id }.request();
-        let requests = vec![JobRequest { tag: tag(r.session, r.seq + 1, r.seq), ops, refusal: None }];
+        let requests = vec![JobRequest::new(tag(r.session, r.seq + 1, r.seq), ops)];
         let job = r.m.job(LogTime(T), 0, requests, Reserve { headroom, ceiling, ..Reserve::default() });
         let result = job.run(&mut Lines, Rc::new(OnlyOwnShard));
         if result.needs_bytes > 0 { Err(result.needs_bytes) } else { Ok(r.commit(&result)) }
@@ -413,7 +413,7 @@ fn the_writes_of_a_script_count_as_scratch_memory_while_their_replies_are_guesse
 
     let lines = script(&Vec::from_iter((0..1_000).map(|key| format!("set {key} {}", "v".repeat(1_000)))));
     let ops = CrossShard::of(&lines).request().unwrap();
-    let requests = vec![JobRequest { tag: tag(own.session, 1, 0), ops, refusal: None }];
+    let requests = vec![JobRequest::new(tag(own.session, 1, 0), ops)];
     let id = crate::TxnId { coordinator: crate::ShardId(0), epoch: position.epoch, term: crate::Term(1), number: 1 };
     let job = own.m.txn_job(id, (stamp, 0), requests, reserve, TxnSetup { others, ..TxnSetup::default() });
     let host = Rc::new(Host { at_leader: ShardWriteSet::new(other.m.base(stamp, 0)).into(), sent_bytes: 0.into() });

@@ -52,9 +52,11 @@ pub(crate) struct CrossShardWaits {
     open: BTreeMap<RequestId, Purpose>,
     /// Cleanups that continue with the next tick.
     postponed: Vec<Cleanup>,
-    /// The slots that each cleanup can still change.
-    cleanups: BTreeMap<u64, Vec<Slot>>,
-    has_other_cleanups: bool,
+    /// All that have not ended.
+    cleanups: usize,
+    /// The commands that have ended as unknown, with each slot that still waits for its elements.
+    unknown: BTreeSet<(u64, Slot)>,
+    has_unknown_changed: bool,
     unsent: Vec<ShardRequest>,
     last_token: u64,
 }
@@ -107,6 +109,9 @@ struct Cleanup {
     /// The slots of its keys; the last one is next. It begins with `None` for the cross-shard session: after a
     /// later write of that session, the try has executed or never will.
     slots: Vec<Option<Slot>>,
+    /// Reads of this slot wait for it. Such a cleanup has no other slot, and does without the coordinator: the gateway
+    /// sends it when a fence keeps the try from that shard.
+    settles: Option<Slot>,
 }
 
 impl Cleanup {
@@ -125,17 +130,17 @@ impl CrossShardWaits {
     /// Whether [`CrossShardWaits::unknown_slots`] has changed since the last call.
     #[inline]
     pub(crate) fn take_unknown_change(&mut self) -> bool {
-        std::mem::take(&mut self.has_other_cleanups)
+        std::mem::take(&mut self.has_unknown_changed)
     }
 
     /// The slots of the tries that have ended as unknown, until their elements are given back.
     pub(crate) fn unknown_slots(&self) -> impl Iterator<Item = Slot> {
-        self.cleanups.values().flatten().copied()
+        self.unknown.iter().map(|(_, slot)| *slot)
     }
 
     /// The number of commands that a shard may still know.
     pub(crate) fn count(&self) -> usize {
-        self.waits.len() + self.cleanups.len()
+        self.waits.len() + self.cleanups + self.unknown.len()
     }
 
     /// The requests for the gateway. Take them after every call of another method.
@@ -152,7 +157,7 @@ impl CrossShardWaits {
         let wait = Wait { coordinator: request.to, ..Wait::new(id, caller, block.command, at.now) };
         // On the caller's connection, so that it follows the earlier commands.
         let link = CrossShard::of_request(&request.ops).map_or(Link::None, |cross_shard| cross_shard.link);
-        self.unsent.push(ShardRequest { ops: wait.try_request(link), ..*request });
+        self.unsent.push(ShardRequest { ops: wait.try_request(link), ..request.clone() });
         self.open.insert(caller, Purpose::Try(id.number));
         self.by_caller.insert(caller, id.number);
         self.waits.insert(id.number, wait);
@@ -250,6 +255,7 @@ impl CrossShardWaits {
         let wait = self.remove(number, at);
         if result == ClientResult::Unknown {
             self.clean_up(&wait, at);
+            self.settle(&wait, at);
         }
         complete(wait.caller, result, at.out);
     }
@@ -361,17 +367,26 @@ impl CrossShardWaits {
 
     fn clean_up(&mut self, wait: &Wait, at: &At<'_>) {
         let sources = BTreeSet::from_iter(Block::signals(&wait.command).into_iter().map(|(slot, _)| Some(slot)));
-        self.cleanups.insert(wait.id.number, Block { id: wait.id, command: &wait.command }.slots());
-        self.has_other_cleanups = true;
-        self.continue_cleanup(
-            Cleanup { coordinator: wait.coordinator, id: wait.id, slots: sources.into_iter().chain([None]).collect() },
-            at,
-        );
+        let slots = sources.into_iter().chain([None]).collect();
+        self.cleanups += 1;
+        self.continue_cleanup(Cleanup { coordinator: wait.coordinator, id: wait.id, slots, settles: None }, at);
+    }
+
+    /// Lets the reads of each slot wait only for their own shard.
+    fn settle(&mut self, wait: &Wait, at: &At<'_>) {
+        let Wait { coordinator, id, .. } = *wait;
+        for slot in BTreeSet::from_iter(Block { id, command: &wait.command }.slots()) {
+            self.has_unknown_changed |= self.unknown.insert((id.number, slot));
+            self.continue_cleanup(Cleanup { coordinator, id, slots: vec![Some(slot)], settles: Some(slot) }, at);
+        }
     }
 
     fn continue_cleanup(&mut self, cleanup: Cleanup, at: &At<'_>) {
         let (to, ops) = match cleanup.slots.last() {
-            None => return self.has_other_cleanups |= self.cleanups.remove(&cleanup.id.number).is_some(),
+            None => match cleanup.settles {
+                Some(slot) => return self.has_unknown_changed |= self.unknown.remove(&(cleanup.id.number, slot)),
+                None => return self.cleanups -= 1,
+            },
             Some(None) => (cleanup.coordinator, empty_write(cleanup.coordinator)),
             Some(&Some(slot)) => {
                 let give_back = ChangeWaiter { slot, id: cleanup.id, change: WaiterChange::GiveBack };

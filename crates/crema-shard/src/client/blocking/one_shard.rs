@@ -166,7 +166,7 @@ impl Waits {
         self.waits.entry(number).and_modify(|wait| wait.is_dependent = is_dependent);
         // On the caller's connection, so that it follows the earlier commands.
         self.open.insert(caller, (Purpose::Wait(number), now));
-        self.unsent.push(ShardRequest { ops, ..*request });
+        self.unsent.push(ShardRequest { ops, ..request.clone() });
     }
 
     /// An id for a further blocking command.

@@ -152,10 +152,10 @@ impl Congestion {
             Probe::Sent => return self.probe = Probe::After(now),
             probe => probe,
         };
-        // A request can miss one commit, and wait for the next. Near gateways have the same target, and so equal shares.
+        // A request can miss one commit, and wait for the next. Near gateways have the same target, and so similar shares.
         let target = TARGET.max(TARGET / 2 + 2 * self.base);
         let within = |time: Duration| delivered * time.as_micros() as u64 / (delay.as_micros() as u64).max(1_000);
-        // The root lets small windows gain on large ones, so that the gateways of a shard get equal shares.
+        // The root lets small windows gain on large ones, so that the shares of a shard's gateways approach each other.
         let window = (within(target) + 4 * delivered.isqrt()).max(within(LONG_TARGET).clamp(LEAST_UNITS, USUAL_UNITS));
         self.window = self.window.max(window);
         self.interval.best_window = self.interval.best_window.max(window);

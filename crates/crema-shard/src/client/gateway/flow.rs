@@ -230,7 +230,7 @@ impl Flow {
                 self.unconfirmed_bytes = 0;
                 send(
                     ids::of_write(self.attempt, write.seq, write.seq <= self.whole_replies_until),
-                    RequestBody::Write { tag, ops, since: write.since },
+                    RequestBody::Write { tag, ops, since: write.since, unsettled: write.unsettled.clone() },
                     write.splits,
                 );
             }

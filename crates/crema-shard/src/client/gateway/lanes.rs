@@ -146,7 +146,7 @@ impl Lanes {
     // ---- into the flows ------------------------------------------------------------------------------------------
 
     #[inline]
-    pub(super) fn submit(&mut self, flows: &mut Flows, request: ShardRequest) {
+    pub(super) fn submit(&mut self, flows: &mut Flows, mut request: ShardRequest) {
         let id = (request.requester, request.to);
         self.in_flight += 1;
         let lane = self.all.entry(id).or_default();
@@ -161,7 +161,7 @@ impl Lanes {
             return;
         }
         let units = units_of(&request);
-        match self.admission.obstacle(flows, (&request, units), lane.open, (true, false)).filter(|_| !overtakes) {
+        match self.admission.obstacle(flows, (&mut request, units), lane.open, (true, false)).filter(|_| !overtakes) {
             None => lane.open.admit(flows, request, units, None),
             obstacle => {
                 flows.activate(request.to);
@@ -183,8 +183,11 @@ impl Lanes {
         let Some(lane) = self.all.get_mut(&id).filter(|lane| lane.needs.is_none() && lane.long.is_none()) else {
             return;
         };
-        while let Some(next) = lane.held.front().filter(|next| lane.obstacle.is_none() && !lane.open.delays(next)) {
-            let (units, place) = (units_of(next), (lane.held.len() == 1, std::mem::take(&mut has_turn)));
+        while let (count, Some(next)) = (lane.held.len(), lane.held.front_mut())
+            && lane.obstacle.is_none()
+            && !lane.open.delays(next)
+        {
+            let (units, place) = (units_of(next), (count == 1, std::mem::take(&mut has_turn)));
             lane.obstacle = self.admission.obstacle(flows, (next, units), lane.open, place);
             if lane.obstacle.is_some() {
                 break;

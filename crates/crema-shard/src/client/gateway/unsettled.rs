@@ -12,15 +12,18 @@ use crate::effect::{ClientResult, Destination, ShardRequest};
 use crate::slot_map::SlotMap;
 use bytes::Bytes;
 use crema_core::extras::fences::{FencedWrites, MAX_FENCES_OF_PROCESS};
-use crema_core::job::JobRequest;
+use crema_core::job::{JobRequest, UnsettledSlots};
 use crema_core::mutant::{Mutant, planted};
 use crema_core::operation::cross_shard::CrossShard;
 use crema_core::operation::fences::SetFences;
 use crema_core::{MonoTime, Op, OpsRef, Reply, SLOT_COUNT, ShardId, Slot, SlotRange};
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 /// A larger request counts as one for all slots. Decoding it would keep the core thread.
 const MAX_DECODED_BYTES: usize = 1024 * 1024;
+/// So long, scripts wait for a shard that they have not declared. Then only those that reach it fail.
+const UNDECLARED_PATIENCE: Duration = Duration::from_millis(250);
 const WORDS: usize = SLOT_COUNT as usize / 64;
 
 #[derive(Default)]
@@ -42,6 +45,8 @@ pub(super) struct Unsettled {
     /// The sessions that need a further write, and those that have one on its way.
     wanted: BTreeSet<Destination>,
     asked: BTreeMap<Destination, Option<Stamp>>,
+    /// Since when scripts wait for each shard that they have not declared.
+    awaited_since: BTreeMap<ShardId, MonoTime>,
     /// See [`Unsettled::take_change`].
     has_changed: bool,
 }
@@ -100,7 +105,7 @@ impl Unsettled {
 
     pub(super) fn set_waiters(&mut self, slots: impl Iterator<Item = Slot>) {
         self.waiters = None;
-        for slot in slots.filter(|_| self.process.is_some()) {
+        for slot in slots.filter(|_| self.process.is_some() && !planted(Mutant::ReadBeforeUnknownPop)) {
             self.waiters.get_or_insert_default().insert(SlotRange::only(slot));
         }
         self.has_changed = true;
@@ -136,39 +141,72 @@ impl Unsettled {
     // ---- who must wait -------------------------------------------------------------------------------------------
 
     /// The shard at which a write can still reach the keys of the request. It asks that shard to settle it.
-    pub(super) fn blocker_of(&mut self, request: &ShardRequest, is_logged: bool) -> Option<ShardId> {
+    /// It tells a script which further shards it must not use.
+    pub(super) fn blocker_of(&mut self, request: &mut ShardRequest, is_logged: bool, now: MonoTime) -> Option<ShardId> {
         let mut named = Vec::new();
         let reaches_further = show_slots(&request.ops, |slots| named.push(slots));
         let mut used = Vec::new();
         match request.to.shard() {
-            Some(shard) if reaches_further => used.push((shard, SlotRange::ALL)),
+            Some(shard) if reaches_further => used.push((shard, self.slots_of(shard))),
             Some(shard) => used.extend(named.into_iter().map(|slots| (shard, slots))),
             None => named.into_iter().for_each(|slots| {
                 let owners = self.owners.within(slots).iter();
                 used.extend(owners.map(|(all, shard)| (*shard, if reaches_further { *all } else { slots })));
             }),
         }
-        // A session keeps the order of its own writes.
-        let follows = |shard| is_logged && request.to == Destination::Shard(shard);
-        used.retain(|(shard, slots)| self.reaches(*shard, *slots, request.arrived, follows(*shard)));
+        let is_unsettled = |shard: ShardId, slots: SlotRange| {
+            // A session keeps the order of its own writes.
+            let follows = is_logged && request.to == Destination::Shard(shard);
+            !follows && self.is_in_session(shard, slots)
+                || self.lacks_fence(shard, slots, request.arrived)
+                || !request.gives_elements_back() && self.has_waiter(slots)
+        };
+        used.retain(|(shard, slots)| is_unsettled(*shard, *slots));
+        let can_leave = reaches_further && OpsRef::trusted(&request.ops).is_ok_and(|ops| ops.has_script());
+        let all = if can_leave { self.owners.within(SlotRange::ALL) } else { &[] };
+        let further = Vec::from_iter(all.iter().copied().filter(|(slots, shard)| is_unsettled(*shard, *slots)));
+        let mut blocker = used.first().map(|(shard, _)| *shard);
         self.wanted.extend(used.iter().map(|(shard, _)| Destination::Shard(*shard)));
-        used.first().map(|(shard, _)| *shard)
+        for (slots, shard) in &further {
+            self.wanted.insert(Destination::Shard(*shard));
+            // A shard with an unknown write has not answered for a whole deadline.
+            let has_stalled = Flows::to(*shard).any(|to| self.sessions.contains_key(&to)) || self.has_waiter(*slots);
+            if !has_stalled && now.since(*self.awaited_since.entry(*shard).or_insert(now)) < UNDECLARED_PATIENCE {
+                blocker = blocker.or(Some(*shard));
+            }
+        }
+        request.unsettled = UnsettledSlots::new(further.into_iter().map(|(slots, _)| slots).collect());
+        blocker
     }
 
     /// Whether the node's own replica must answer no read of these slots.
     pub(super) fn has_unknown_write(&self, shard: ShardId, slots: SlotRange) -> bool {
-        !self.is_empty()
-            && !planted(Mutant::LeaseBeforeUnknownWrite)
-            && self.reaches(shard, slots, MonoTime(u64::MAX), false)
+        !self.is_empty() && !planted(Mutant::LeaseBeforeUnknownWrite) && self.reaches(shard, slots, MonoTime(u64::MAX))
     }
 
     /// Whether a write that was reported before this time can still change the slots.
-    fn reaches(&self, shard: ShardId, slots: SlotRange, before: MonoTime, ignores_session: bool) -> bool {
-        let has = |set: Option<&Slots>| set.is_some_and(|set| set.intersects(slots));
+    fn reaches(&self, shard: ShardId, slots: SlotRange, before: MonoTime) -> bool {
+        self.is_in_session(shard, slots) || self.lacks_fence(shard, slots, before) || self.has_waiter(slots)
+    }
+
+    fn is_in_session(&self, shard: ShardId, slots: SlotRange) -> bool {
+        self.sessions.get(&shard.into()).is_some_and(|writes| writes.slots.intersects(slots))
+    }
+
+    fn lacks_fence(&self, shard: ShardId, slots: SlotRange, before: MonoTime) -> bool {
         let is_fenced = |stamp: &Stamp| stamp.generation == self.generation || stamp.at > before;
-        has(self.sessions.get(&shard.into()).filter(|_| !ignores_session).map(|writes| &writes.slots))
-            || has(self.cross_shard.as_ref()) && !self.fenced.get(&shard).is_some_and(is_fenced)
-            || has(self.waiters.as_ref())
+        self.cross_shard.as_ref().is_some_and(|set| set.intersects(slots))
+            && !self.fenced.get(&shard).is_some_and(is_fenced)
+    }
+
+    fn has_waiter(&self, slots: SlotRange) -> bool {
+        self.waiters.as_ref().is_some_and(|set| set.intersects(slots))
+    }
+
+    /// All slots, if the shard has ended.
+    fn slots_of(&self, shard: ShardId) -> SlotRange {
+        let owned = self.owners.within(SlotRange::ALL).iter().find(|(_, owner)| *owner == shard);
+        owned.map_or(SlotRange::ALL, |(slots, _)| *slots)
     }
 
     // ---- its own writes ------------------------------------------------------------------------------------------
@@ -176,6 +214,9 @@ impl Unsettled {
     /// Repeats what has failed.
     pub(super) fn tick(&mut self) {
         self.wanted.extend(self.sessions.keys());
+        let mut awaited = std::mem::take(&mut self.awaited_since);
+        awaited.retain(|shard, since| self.reaches(*shard, self.slots_of(*shard), *since));
+        self.awaited_since = awaited;
     }
 
     #[inline]

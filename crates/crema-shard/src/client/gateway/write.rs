@@ -10,6 +10,7 @@ use crate::effect::{ClientResult, Refusal, Requester, ShardRequest, ShardResult}
 use crate::input::Token;
 use bytes::Bytes;
 use crema_core::error::Unavailable;
+use crema_core::job::UnsettledSlots;
 use crema_core::limits::PLAIN_OPS;
 use crema_core::mutant::{Mutant, planted};
 use crema_core::operation::cross_shard::CrossShard;
@@ -42,6 +43,7 @@ pub(super) struct Write {
     pub(super) numbers: u32,
     /// See [`crate::message::RequestBody::Write`].
     pub(super) since: Option<WallTime>,
+    pub(super) unsettled: UnsettledSlots,
     pub(super) deadline: MonoTime,
     /// See [`ShardRequest::patience`].
     pub(super) patience: Duration,
@@ -98,7 +100,7 @@ pub(super) enum Kind {
 impl Write {
     #[inline]
     pub(super) fn new(request: ShardRequest, admitted: Admitted, since: Option<WallTime>, splits: u32) -> Write {
-        let (id, ShardRequest { ops, rank, deadline, patience, .. }) = (request.id(), request);
+        let (id, ShardRequest { ops, rank, deadline, patience, unsettled, .. }) = (request.id(), request);
         let count = Run::within(&ops).map(|run| run.count);
         let numbers = count.unwrap_or(1);
         Write {
@@ -111,6 +113,7 @@ impl Write {
             seq: 0,
             numbers,
             since,
+            unsettled,
             deadline,
             patience,
             admitted,

@@ -32,7 +32,7 @@ fn request(shard: u32, id: u64, bytes: usize) -> Message {
     Message::Request(Request {
         shard: ShardId(shard),
         id,
-        body: RequestBody::Write { tag, ops, since: None },
+        body: RequestBody::Write { tag, ops, since: None, unsettled: Default::default() },
         splits: 0,
     })
 }

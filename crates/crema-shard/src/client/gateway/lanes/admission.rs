@@ -41,21 +41,23 @@ impl WaitingLanes {
     pub(super) fn obstacle(
         &mut self,
         flows: &Flows,
-        (next, units): (&ShardRequest, u32),
+        (next, units): (&mut ShardRequest, u32),
         open: InFlow,
         (is_alone, has_turn): (bool, bool),
     ) -> Option<Obstacle> {
-        if units == 0 {
-            return None;
-        }
-        let window = WindowId::of_flow(next.to, open.logs(next));
+        let is_logged = open.logs(next);
         if !self.unsettled.is_empty()
+            && (units > 0 || next.gives_elements_back())
             && (next.write || next.level == ReadLevel::Linearizable)
-            && let Some(shard) = self.unsettled.blocker_of(next, open.logs(next))
+            && let Some(shard) = self.unsettled.blocker_of(next, is_logged, flows.now)
         {
             self.blocked.insert((next.requester, next.to));
             return Some(Obstacle::UnknownWrite(shard));
         }
+        if units == 0 {
+            return None;
+        }
+        let window = WindowId::of_flow(next.to, is_logged);
         (!has_turn && (flows.is_full(window) || self.turns.has(window))).then(|| {
             self.turns.join(window, next.requester, is_alone && open.writes + open.reads == 0);
             Obstacle::Window(window)
