@@ -191,12 +191,19 @@ pub(super) fn operations() -> Vec<(String, Op<'static>)> {
     add("GetChanged".to_owned(), crema_core::operation::string::GetChanged::unless_equal(key, b"v").into());
     add("IdleTime".to_owned(), crema_core::operation::inspect::IdleTime { key }.into());
     add("Touch".to_owned(), crema_core::operation::inspect::Touch { key }.into());
-    let call = IndexCall { db: 3, resp3: true, command: visible, allowed: IndexCall::ALL_KEYS };
+    let call = IndexCall {
+        db: 3,
+        style: crema_core::operation::search_index::Style::Resp3,
+        command: visible,
+        allowed: IndexCall::ALL_KEYS,
+    };
     add("AskIndex".to_owned(), AskIndex { call, round: &[0, 0] }.into());
     add("PinIndex".to_owned(), PinIndex { db: 3, name: b"i", id: 300 }.into());
     let list = crate::golden::FENCE_LIST;
     add("SetFences".to_owned(), crema_core::operation::fences::SetFences { slot: key.slot, process: 300, list }.into());
     add("RunScript.Searcher".to_owned(), call.in_job().into());
+    let escaped = IndexCall { style: crema_core::operation::search_index::Style::EscapedResp3, ..call };
+    add("RunScript.Searcher.Escaped".to_owned(), escaped.in_job().into());
     all.extend(collections::operations());
     all
 }

@@ -167,6 +167,8 @@ pub const CANCEL_SPREADS_VERSION: u32 = 18;
 pub const PROGRESS_VERSION: u32 = 18;
 /// Shards keep [fences](crate::extras::fences) against unknown writes.
 pub const FENCE_VERSION: u32 = 18;
+/// A search selects its rows before it loads them, its pins are leases, and its parameters can have escapes.
+pub const SELECTION_VERSION: u32 = 18;
 
 /// For the tables of operations and commands, which do not compile with another number.
 pub(crate) const fn known(version: u32) -> u32 {

@@ -129,12 +129,14 @@ pub struct Caller {
     pub version: u32,
     /// Who has sent the command.
     pub origin: Origin,
+    /// Whether that is the Rust API. The parameters of its searches are literal.
+    pub is_rust_client: bool,
 }
 
 impl Default for Caller {
     fn default() -> Caller {
         let (now, proto, origin) = (WallTime::default(), Proto::Resp2, Origin::Client);
-        Caller { db: 0, now, proto, seed: 0, version: CLUSTER_VERSION, origin }
+        Caller { db: 0, now, proto, seed: 0, version: CLUSTER_VERSION, origin, is_rust_client: false }
     }
 }
 

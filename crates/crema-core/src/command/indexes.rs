@@ -1,20 +1,24 @@
 //! The commands of [`crate::search`]. Their shards check the options, because most depend on the definition.
 
-use super::call::{Command, Parsed, Parsing, Row, row};
-use crate::operation::search_index::IndexCall;
+use super::call::{Caller, Command, Parsed, Parsing, Row, row};
+use crate::operation::search_index::{IndexCall, Style};
 use crate::resp::encode::Proto;
 use crate::search::MAX_COMMAND_BYTES;
 use crate::syntax::flags::*;
 use crate::syntax::{List, Refused};
-use crate::version::SEARCH_VERSION;
+use crate::version::{SEARCH_VERSION, SELECTION_VERSION};
 
+/// Their categories are those of Redis, and do not follow from their flags.
+#[rustfmt::skip]
 pub(super) const ROWS: &[Row] = &[
     about_index("ft.create", -5, WRITE | DENYOOM, "Define an index over hashes or JSON documents"),
-    about_index("ft.dropindex", -2, WRITE | DANGEROUS, "Remove an index, and with DD its documents"),
-    about_index("ft.search", -3, READONLY, "The documents that match a query"),
-    about_index("ft.aggregate", -3, READONLY, "Compute, group and sort over the matches of a query"),
+    about_index("ft.dropindex", -2, WRITE | DANGEROUS, "Remove an index, and with DD its documents")
+        .category(&["write", "slow", "dangerous", "search"]),
+    about_index("ft.search", -3, READONLY, "The documents that match a query").category(&["read", "search"]),
+    about_index("ft.aggregate", -3, READONLY, "Compute, group and sort over the matches of a query")
+        .category(&["read", "search"]),
     about_index("ft.info", 2, READONLY, "The definition and the size of an index"),
-    about_index("ft._list", 1, READONLY, "The names of all indexes"),
+    about_index("ft._list", 1, READONLY, "The names of all indexes").category(&["admin", "slow", "search"]),
 ];
 
 const fn about_index(name: &'static str, arity: i16, flags: u32, summary: &'static str) -> Row {
@@ -22,11 +26,10 @@ const fn about_index(name: &'static str, arity: i16, flags: u32, summary: &'stat
 }
 
 fn parse<'a>(call: &Command<'a>) -> Parsing<'a> {
-    let (command, resp3) = (List::Args(call.args, 0), call.caller.proto == Proto::Resp3);
+    let (command, Caller { db, proto, version, is_rust_client, .. }) = (List::Args(call.args, 0), call.caller);
+    let style = Style::new(proto == Proto::Resp3, version >= SELECTION_VERSION && !is_rust_client);
     match command.check() {
-        Ok(..=MAX_COMMAND_BYTES) => {
-            Ok(Parsed::Index(IndexCall { db: call.caller.db, resp3, command, allowed: IndexCall::ALL_KEYS }))
-        }
+        Ok(..=MAX_COMMAND_BYTES) => Ok(Parsed::Index(IndexCall { db, style, command, allowed: IndexCall::ALL_KEYS })),
         _ => Err(Refused::limit(format!("a search can have {} MiB with its parameters", MAX_COMMAND_BYTES >> 20))),
     }
 }

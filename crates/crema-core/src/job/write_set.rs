@@ -442,9 +442,9 @@ impl WriteSet {
         reply.clear();
         self.tally.borrow_mut().may_overdraw = false;
         let result = match script {
-            RunScript { sender: Sender::Searcher { resp3, allowed }, db, command, .. } => {
-                let answer = self.call_index(IndexCall { db, resp3, command, allowed });
-                format::reply(reply, Proto::resp3_if(resp3), &answer, Format::Plain, "");
+            RunScript { sender: Sender::Searcher { style, allowed }, db, command, .. } => {
+                let answer = self.call_index(IndexCall { db, style, command, allowed });
+                format::reply(reply, Proto::resp3_if(style.is_resp3()), &answer, Format::Plain, "");
                 Ok(())
             }
             _ => engine.run(script, self, reply),

@@ -122,9 +122,10 @@ impl<'a> Op<'a> {
             | Op::WriteCollections(collections::WriteCollections(command)) => command.needs_version(),
             Op::Block(block) => block.needs_version(),
             Op::BitOp(op) if op.combine.is_of_redis_8() => crate::version::REDIS_8_VERSION,
-            Op::RunScript(script::RunScript { sender: script::Sender::Searcher { .. }, .. }) => {
-                crate::version::SEARCH_VERSION
+            Op::RunScript(script::RunScript { sender: script::Sender::Searcher { style, .. }, .. }) => {
+                style.needs_version()
             }
+            Op::AskIndex(ask) => ask.call.style.needs_version(),
             Op::RunScript(script) if script.sender.user().is_some() => crate::version::USERS_VERSION,
             _ => 1,
         };

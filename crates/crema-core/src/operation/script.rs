@@ -44,8 +44,8 @@ pub enum Sender<'a> {
     },
     /// The command is about an index, and needs no engine. Needs cluster version 17.
     Searcher {
-        /// Whether it speaks RESP3.
-        resp3: bool,
+        /// How it speaks.
+        style: super::search_index::Style,
         /// See [`super::search_index::IndexCall::allowed`].
         #[serde(borrow)]
         allowed: List<'a>,
@@ -64,7 +64,10 @@ impl<'a> Sender<'a> {
 
     /// Whether it speaks RESP3.
     pub fn resp3(self) -> bool {
-        matches!(self, Sender::Resp3 | Sender::Restricted { resp3: true, .. } | Sender::Searcher { resp3: true, .. })
+        match self {
+            Sender::Searcher { style, .. } => style.is_resp3(),
+            _ => matches!(self, Sender::Resp3 | Sender::Restricted { resp3: true, .. }),
+        }
     }
 
     /// `None` if it has all rights.

@@ -7,7 +7,7 @@ use super::oracle::Scan;
 use super::part::{Outcome, Part, Stamp, Wants};
 use super::rows::Search;
 use super::score::Counts;
-use super::syntax::arguments::{Arguments, error, shown};
+use super::syntax::arguments::{error, shown};
 use super::syntax::definition::Definition;
 use super::syntax::request::{Request, Verb};
 use crate::error::OpError;
@@ -82,7 +82,7 @@ impl Shard<'_> {
         }
         work.add(call.command.check().unwrap_or(0) / 2)?;
         let words = Vec::from_iter(call.command.iter());
-        let request = Request::parse(Arguments(&words))?;
+        let request = Request::parse(&words, call.style)?;
         let uncounted = Outcome::Counted(self.stamp, Counts::default());
         if request.verb == Verb::List {
             let names = self.definitions.keys().filter(|(db, _)| *db == call.db).map(|(_, name)| name.clone());

@@ -4,7 +4,7 @@ use super::limits::{DOCUMENT_WORK, MAX_DOCUMENT_BYTES};
 use super::syntax::arguments::{error, number, shown};
 use super::syntax::definition::{Definition, Field, FieldId, Flag, Kind};
 use super::syntax::query::{Class, Probe};
-use super::text::{lower, stem, words};
+use super::text::{lower, stem, trimmed, words};
 use super::vector;
 use crate::collection::Collection;
 use crate::operation::collections::{Json, Point, hash_fields, hash_value};
@@ -170,7 +170,9 @@ impl<'d> Content<'d> {
             .for_each(|number| show(class.number(*number)));
         for text in &self.texts {
             if let Kind::Tag { separator } = field.kind {
-                let tags = text.split(|byte| Some(*byte) == separator).map(<[u8]>::trim_ascii);
+                let tags = text
+                    .split(|byte| Some(*byte) == separator)
+                    .map(|tag| if separator.is_some() { trimmed(tag) } else { tag });
                 for tag in tags.filter(|tag| !tag.is_empty() || field.has(Flag::IndexEmpty)) {
                     show(if field.has(Flag::CaseSensitive) {
                         class.term(tag)

@@ -4,7 +4,6 @@ use super::document::{Document, Documents};
 use super::matching::{Finder, Hit, Show, holds};
 use super::part::{Outcome, Part};
 use super::score::{Counts, Occurrences, Scoring, Size, frequency, occurrences};
-use super::syntax::arguments::Arguments;
 use super::syntax::definition::Definition;
 use super::syntax::query::Query;
 use super::syntax::request::Request;
@@ -25,7 +24,7 @@ pub fn scan(table: &Table, cutoff: LogTime, definition: OwnedArgs, call: IndexCa
             (&Definition::parse(call.db, definition.into())?, Vec::from_iter(call.command.iter()));
         let load = &|key: &[u8]| table.get(KeyRef::new(call.db, key)?, |entry| definition.filter.copy(entry));
         let scan = Scan(definition.filter.keys(table.range(), |cursor, query| table.scan(cursor, query)));
-        let (request, work) = (&Request::parse(Arguments(&words))?, &mut Work::new(usize::MAX));
+        let (request, work) = (&Request::parse(&words, call.style)?, &mut Work::new(usize::MAX));
         let search = rows::Search::new(request, Documents { definition, load, cutoff }, work)?;
         let (found, rows) = search.find(&scan, None, usize::MAX, work)?;
         Ok(Part { range: table.range(), outcome: Outcome::Found(found), rows }.encode())

@@ -2,7 +2,6 @@
 
 use super::limits::SEARCH_WORK;
 use super::part::{Found, Outcome, Part, Row};
-use super::syntax::arguments::Arguments;
 use super::syntax::request::{Request, Verb};
 use super::syntax::stages::Stage;
 use super::value::{Properties, Value, number_text};
@@ -46,8 +45,8 @@ pub fn unite(call: IndexCall<'_>, parts: &[Reply]) -> Reply {
 }
 
 fn write(call: IndexCall<'_>, parts: &[Part], out: &mut BytesMut, work: &mut Work) -> Done {
-    let (words, proto) = (Vec::from_iter(call.command.iter()), Proto::resp3_if(call.resp3));
-    let request = Request::parse(Arguments(&words))?;
+    let (words, proto) = (Vec::from_iter(call.command.iter()), Proto::resp3_if(call.style.is_resp3()));
+    let request = Request::parse(&words, call.style)?;
     match request.verb {
         Verb::Info => return info::describe(words.get(1).copied().unwrap_or_default(), parts, out, proto),
         Verb::List => {

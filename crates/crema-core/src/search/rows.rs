@@ -6,7 +6,7 @@ use super::matching::{Finder, Hit};
 use super::part::{Found, Row};
 use super::score::{Counts, Scoring};
 use super::syntax::arguments::{error, number, shown};
-use super::syntax::definition::{FieldId, Flag, Kind};
+use super::syntax::definition::{FieldId, Kind};
 use super::syntax::parser;
 use super::syntax::query::{Probe, Query};
 use super::syntax::request::{Request, Verb};
@@ -32,6 +32,8 @@ enum Source {
     Score,
     Distance(Rc<Probe>),
     Field(FieldId),
+    /// A field in lower case.
+    Folded(FieldId),
     /// These two are not in the schema.
     InHash(Bytes),
     Path(Rc<JsonPath>),
@@ -84,7 +86,8 @@ impl<'a> Search<'a> {
         }
         for key in &request.order {
             let source = match self.named(&key.name) {
-                Some(source) if !is_aggregate && !request.loads_all => source,
+                Some(source) if !is_aggregate && !request.loads_all => self.sortable(source),
+                _ if !is_aggregate => self.column(&key.name, work).map(|source| self.sortable(source))?,
                 _ => self.column(&key.name, work)?,
             };
             self.order.push((source, key.descends));
@@ -114,6 +117,14 @@ impl<'a> Search<'a> {
             .or((name == b"__key").then_some(Source::Key))
     }
 
+    /// Redis keeps a copy of a `SORTABLE` value. Unless a command loads the field, it sees that copy.
+    fn sortable(&self, source: Source) -> Source {
+        match source {
+            Source::Field(id) if self.documents.definition.field(id).is_folded() => Source::Folded(id),
+            other => other,
+        }
+    }
+
     fn stored(&self, name: &[u8], work: &mut Work) -> Done<Source> {
         Ok(match self.documents.definition.filter.kind {
             ValueType::HASH => Source::InHash(Bytes::copy_from_slice(name)),
@@ -128,7 +139,8 @@ impl<'a> Search<'a> {
             return Ok(source.clone());
         }
         let source = match self.named(name) {
-            Some(source) => source,
+            Some(source) if self.request.loads_all => source,
+            Some(source) => self.sortable(source),
             None if self.request.loads_all && self.request.verb == Verb::Aggregate => self.stored(name, work)?,
             None => return Err(not_loaded(name)),
         };
@@ -181,15 +193,7 @@ impl<'a> Search<'a> {
         order.clear();
         let (mut document, scratch) = (None, work.scratch);
         for (source, descends) in &self.order {
-            let field = if let Source::Field(id) = source { Some(self.documents.definition.field(*id)) } else { None };
-            let is_folded = field.is_some_and(|field| {
-                field.has(Flag::Sortable) && !field.has(Flag::Unnormalised) && !field.has(Flag::CaseSensitive)
-            });
-            match self.value(source, (hit, &mut document), true, work)? {
-                Value::Text(text) if is_folded => Value::Text(lower(text.into()).into()),
-                value => value,
-            }
-            .append_order(*descends, order);
+            self.value(source, (hit, &mut document), true, work)?.append_order(*descends, order);
         }
         order.extend_from_slice(&ordered(hit.distance).to_be_bytes());
         order.extend_from_slice(hit.key);
@@ -256,6 +260,12 @@ impl<'a> Search<'a> {
                 let distance =
                     self.document(hit, known, work)?.map_or(Ok(None), |document| document.distance(probe, work))?;
                 return Ok(distance.map_or(Value::Null, Value::Number));
+            }
+            Source::Folded(id) => {
+                return Ok(match self.value(&Source::Field(*id), (hit, known), is_typed, work)? {
+                    Value::Text(text) => Value::Text(lower(text.into()).into()),
+                    other => other,
+                });
             }
             Source::Field(id) => {
                 let field = self.documents.definition.field(*id);

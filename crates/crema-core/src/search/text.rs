@@ -40,12 +40,40 @@ pub(crate) fn is_letter(byte: u8) -> bool {
     byte.is_ascii_alphanumeric() || byte == b'_' || !byte.is_ascii()
 }
 
-/// Takes bytes while they `belong`, or follow a backslash.
+/// Unlike in Rust, a vertical tab is one.
+pub(crate) fn is_blank(byte: u8) -> bool {
+    matches!(byte, b' ' | b'\t'..=b'\r')
+}
+
+pub(crate) fn trimmed(text: &[u8]) -> &[u8] {
+    let start = text.iter().take_while(|byte| is_blank(**byte)).count();
+    &text[start..text.iter().rposition(|byte| !is_blank(*byte)).map_or(start, |last| last + 1)]
+}
+
+/// In a query, a backslash escapes only these. Before other bytes, it is an ordinary one.
+pub(crate) fn is_escapable(byte: u8) -> bool {
+    byte.is_ascii_punctuation() || is_blank(byte)
+}
+
+pub(crate) fn unescaped(mut text: &[u8]) -> Vec<u8> {
+    take_value(&mut text, |_| true)
+}
+
+/// Takes the bytes of a value in a query while they `belong`, or are escaped.
+pub(crate) fn take_value(rest: &mut &[u8], belongs: impl Fn(u8) -> bool) -> Vec<u8> {
+    take(rest, is_escapable, belongs)
+}
+
+/// Takes bytes while they `belong`, or follow a backslash. This is the rule for stored texts, and for names.
 pub(crate) fn take_escaped(rest: &mut &[u8], belongs: impl Fn(u8) -> bool) -> Vec<u8> {
+    take(rest, |_| true, belongs)
+}
+
+fn take(rest: &mut &[u8], can_be_escaped: impl Fn(u8) -> bool, belongs: impl Fn(u8) -> bool) -> Vec<u8> {
     let mut text = Vec::new();
     loop {
         let (byte, after) = match *rest {
-            [b'\\', byte, after @ ..] => (byte, after),
+            [b'\\', byte, after @ ..] if can_be_escaped(*byte) => (byte, after),
             [byte, after @ ..] if belongs(*byte) => (byte, after),
             _ => return text,
         };

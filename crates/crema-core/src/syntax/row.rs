@@ -193,6 +193,7 @@ impl<C> Row<C> {
         };
         CATEGORIES.into_iter().filter(move |name| {
             let of_flags = match *name {
+                _ if self.group == "search" => false,
                 "read" => self.has(READONLY) && self.group != "scripting",
                 "write" => self.has(WRITE),
                 "pubsub" => return self.has(PUBSUB),

@@ -281,7 +281,7 @@ fn write_table(accounts: &Accounts, file: &mut FileWriter) {
     for name in accounts.table().entries.keys() {
         let Name::User(name) = name else { continue };
         match accounts.get(name) {
-            Some(account) => file.field(USER_FIELD, &[&name[..], &account.user.describe()].join(&b' ')),
+            Some(account) => file.field(USER_FIELD, &[&name[..], &account.user.stored_rules()].join(&b' ')),
             None => file.field(REMOVED_USER_FIELD, name),
         }
     }

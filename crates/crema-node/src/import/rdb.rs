@@ -7,6 +7,7 @@ use super::indexes::Index;
 use super::input::{Input, invalid, shown};
 use super::templates::{self, Templates};
 use super::unfit::Unfit;
+use crate::users::user::User;
 use crema_core::limits::{DATABASES, MAX_KEY_BYTES};
 use crema_core::operation::collections::templates::{PACKED_NAMES, SINGLE_NAMES, count_names, id_in_values};
 use crema_core::operation::rdb::file::{
@@ -72,7 +73,7 @@ pub(crate) enum Record {
     Token(u64),
     /// An index in such a backup.
     Index(Index),
-    /// The name and the rules of a user in such a backup.
+    /// The name and the rules of a user in such a backup, as ACL SETUSER takes them.
     User(Vec<u8>),
     /// The name of a user that its cluster had removed.
     RemovedUser(Vec<u8>),
@@ -215,7 +216,7 @@ impl<'a, R: BufRead> Reader<'a, R> {
                                 .map(|token| Some(Record::Token(token)))
                                 .ok_or_else(|| invalid("a token is no number"));
                         }
-                        USER_FIELD => return Ok(Some(Record::User(value))),
+                        USER_FIELD => return Ok(Some(Record::User(User::command_of_stored(&value)))),
                         REMOVED_USER_FIELD => return Ok(Some(Record::RemovedUser(value))),
                         SETTING_FIELD => return Ok(Some(Record::Setting(value))),
                         b"valkey-ver" => self.is_of_valkey = true,

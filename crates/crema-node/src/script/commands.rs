@@ -57,7 +57,8 @@ impl Server for Commands {
     fn call(&self, args: Args<'_>, proto: Proto, out: &mut BytesMut) {
         let Commands { write_set, db, version, origin, .. } = self;
         let (db, now, version, origin) = (db.get(), write_set.wall_time(), *version, *origin);
-        let command = match prepare(args, Caller { db, now, proto, seed: write_set.random(), version, origin }) {
+        let caller = Caller { db, now, proto, seed: write_set.random(), version, origin, is_rust_client: false };
+        let command = match prepare(args, caller) {
             Ok(command) => command,
             Err(rejected) => return encode::err(out, &rejected.text),
         };

@@ -43,7 +43,7 @@ impl AclFile {
                 }
                 error => format!("line {number}: {error}"),
             })?;
-            if let Some(twice) = users.insert(user.name.clone(), Arc::new(user)) {
+            if let Some(twice) = users.insert(user.name.clone(), Arc::new(user.read_as_stored())) {
                 return Err(format!(
                     "line {number}: the user {} exists twice: remove one line",
                     twice.name.escape_ascii()

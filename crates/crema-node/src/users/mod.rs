@@ -181,7 +181,7 @@ impl Accounts {
     /// Adds the new state of a user to a change of the table. `None` removes the user.
     pub(crate) fn edit(&self, change: &mut Change, name: &[u8], user: Option<&User>) {
         let entry = Name::User(Bytes::copy_from_slice(name));
-        let rules = user.map(User::describe).or(self.configured.contains_key(name).then(Vec::new));
+        let rules = user.map(User::stored_rules).or(self.configured.contains_key(name).then(Vec::new));
         change.read.0.push((entry.clone(), self.table.entries.get(&entry).cloned()));
         change.edits.0.push((entry, rules.map(Bytes::from)));
     }

@@ -25,6 +25,25 @@ pub(crate) enum Denial<'a> {
     Pattern(&'static str),
 }
 
+/// Up to 0.3.0, the commands about indexes had these categories. Rules in the table, in backups and in ACL files still mean them.
+const STORED_CATEGORIES: [(&str, &[&str]); 6] = [
+    ("ft.create", &["write", "slow", "search"]),
+    ("ft.dropindex", &["write", "slow", "dangerous", "search"]),
+    ("ft.search", &["read", "slow", "search"]),
+    ("ft.aggregate", &["read", "slow", "search"]),
+    ("ft.info", &["read", "slow", "search"]),
+    ("ft._list", &["read", "slow", "search"]),
+];
+
+/// What the categories in rules mean.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Reading {
+    /// As in commands and replies.
+    OfRedis,
+    /// See [`STORED_CATEGORIES`].
+    Stored,
+}
+
 /// One set of rights. A command needs a single selector that allows all of it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Selector {
@@ -142,6 +161,34 @@ impl Selector {
         self.rules.retain(|(_, known)| !is_replaced(known));
         self.rules.push((allows, name.into()));
         Ok(())
+    }
+
+    /// Its rules have meant the other reading. Names single commands, so that they give the same rights in this one.
+    pub(super) fn restate(&mut self, wanted: Reading) {
+        for (name, stored) in STORED_CATEGORIES {
+            let Some(row) = table::named(name.as_bytes()) else { continue };
+            let of_redis = Vec::from_iter(row.categories());
+            let (old, new) = if wanted == Reading::Stored { (&of_redis[..], stored) } else { (stored, &of_redis[..]) };
+            let verdict = |categories: &[&str], rules: &[(bool, Box<[u8]>)]| {
+                let is_in = |category: &[u8]| categories.iter().any(|own| own.as_bytes() == category);
+                let decides = |rule: &[u8]| rule.strip_prefix(b"@").map_or(rule == name.as_bytes(), is_in);
+                rules.iter().rfind(|(_, rule)| decides(rule)).map_or(self.has_all, |(allows, _)| *allows)
+            };
+            let mut rules = Vec::from_iter(self.rules.iter().filter(|(_, rule)| **rule != *name.as_bytes()).cloned());
+            let allows = verdict(old, &self.rules);
+            if verdict(new, &self.rules) != allows {
+                rules.push((allows, name.as_bytes().into()));
+                self.rules = rules;
+            } else if verdict(new, &rules) == allows && verdict(old, &rules) != allows {
+                self.rules = rules;
+            }
+        }
+        let rules = std::mem::take(&mut self.rules);
+        self.set_all(self.has_all);
+        for (allows, name) in rules {
+            // It has accepted each of them before.
+            let _ = self.set_commands(allows, &name, true);
+        }
     }
 
     pub(super) fn key_rules(&self) -> Vec<Vec<u8>> {

@@ -105,7 +105,7 @@ fn the_description_of_random_rules_gives_the_same_user() {
         let rules: String = (0..random.below(9)).map(|_| rule(&mut random)).collect();
         let Ok(user) = user(&rules) else { continue };
         accepted += 1;
-        assert!(User::stored(b"u", &user.describe()) == user, "{rules}");
+        assert!(User::stored(b"u", &user.stored_rules()) == user, "{rules}");
         if user.is_restricted() {
             assert_eq!(User::of_script(user.for_scripts()).for_scripts(), user.for_scripts(), "{rules}");
         }
@@ -164,4 +164,31 @@ fn the_table_overrides_the_files_of_a_node() {
     rescue.configure(Some(&Secret::new("file")), &AclFile::default());
     rescue.follow(&Arc::new(table.edited(&Edits::default()).unwrap()), true);
     assert!(admits(&rescue, "default", "file") && admits(&rescue, "a", "new"));
+}
+
+#[test]
+fn new_rules_give_the_search_rights_of_redis_and_stored_ones_keep_theirs() {
+    let lines = ["ft.create i schema a tag", "ft.info i", "ft._list", "ft.search i *", "ft.dropindex i"];
+    let rights = |user: &User| lines.map(|line| u8::from(verdict(user, line) == "OK"));
+    for (rules, of_redis, of_0_3) in [
+        ("+@read +@write", [0, 0, 0, 1, 1], [1, 1, 1, 1, 1]),
+        ("+@all -@write", [1, 1, 1, 1, 0], [0, 1, 1, 1, 0]),
+        ("+@all -@admin -@slow", [1, 1, 0, 1, 0], [0, 0, 0, 0, 0]),
+        ("-ft._list +@read +ft.info", [0, 1, 0, 1, 0], [0, 1, 1, 1, 0]),
+        ("(+@search ~*)", [1; 5], [1; 5]),
+    ] {
+        let (new, old) = (user(rules).unwrap(), User::stored(b"u", rules.as_bytes()));
+        assert_eq!([rights(&new), rights(&old)], [of_redis, of_0_3], "{rules}");
+        let of_file = AclFile::parse(&format!("user u {rules}")).unwrap().with_default(None);
+        assert_eq!(rights(&of_file[&b"u"[..]]), of_0_3, "{rules}");
+        for before in [new, old] {
+            let line = User::command_of_stored(&[&b"u "[..], &before.stored_rules()].concat());
+            let restored = user(str::from_utf8(&line[2..]).unwrap()).unwrap();
+            for after in [User::stored(b"u", &before.stored_rules()), User::of_script(before.for_scripts()), restored] {
+                assert_eq!(rights(&after), rights(&before), "{rules}");
+            }
+        }
+    }
+    let typed = user("+@read +@write").unwrap();
+    assert_eq!(User::stored(b"u", &typed.stored_rules()).describe(), typed.describe());
 }

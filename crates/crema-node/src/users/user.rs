@@ -1,6 +1,6 @@
 //! One user: its passwords and selectors, and the rules that change and describe them.
 
-use super::rights::{Denial, SYNTAX, Selector, has_blank};
+use super::rights::{Denial, Reading, SYNTAX, Selector, has_blank};
 use bytes::Bytes;
 use crema_core::command::List;
 use crema_core::command::{Command, Kind, Parsed, Refused, Row};
@@ -116,11 +116,24 @@ impl User {
         User { any_password: passwords.is_empty(), passwords, ..User::stored(SENTINEL, rules) }
     }
 
-    /// From the result of [`User::describe`], also of a newer release. With rules that it cannot read, the user may do
+    /// From the result of [`User::stored_rules`], also of a newer release. With rules that it cannot read, the user may do
     /// nothing.
     pub(crate) fn stored(name: &[u8], rules: &[u8]) -> User {
         let empty = User::empty(Bytes::copy_from_slice(name));
-        empty.clone().with(words(rules), true).unwrap_or(empty)
+        empty.clone().with(words(rules), true).map_or(empty, User::read_as_stored)
+    }
+
+    /// For rules that come from a file, the table or a backup.
+    pub(super) fn read_as_stored(mut self) -> User {
+        self.selectors.iter_mut().for_each(|selector| selector.restate(Reading::OfRedis));
+        self.with_derived()
+    }
+
+    /// Turns a name and its stored rules into the arguments of ACL SETUSER. Leaves rules that it cannot read.
+    pub(crate) fn command_of_stored(line: &[u8]) -> Vec<u8> {
+        let name = words(line).next().unwrap_or_default();
+        let user = User::empty(Bytes::copy_from_slice(name)).with(words(line).skip(1), true);
+        user.map_or(line.to_vec(), |user| [name, &user.read_as_stored().describe()].join(&b' '))
     }
 
     /// Reads the result of [`User::for_scripts`].
@@ -148,14 +161,21 @@ impl User {
             let applied = if bytes > 2 * MAX_RULES_BYTES { Err(TOO_LARGE) } else { self.apply(&rule, is_stored) };
             applied.map_err(|why| RuleError::Rule(shown(&rule), why))?;
         }
+        let fits = is_stored || self.describe().len() <= MAX_RULES_BYTES;
+        if fits { Ok(self.with_derived()) } else { Err(RuleError::Name(TOO_LARGE)) }
+    }
+
+    /// Computes the fields that follow from the selectors.
+    fn with_derived(mut self) -> User {
         let patterns = |row: &Row| {
             let all = self.selectors.iter().flat_map(|selector| selector.index_patterns(row));
             (row.name, all.flat_map(|glob| [&(glob.len() as u32).to_le_bytes(), glob].concat()).collect())
         };
         self.index_patterns = super::rights::rows_of(b"search").map(patterns).collect();
         let is_free = self.selectors.iter().any(Selector::allows_everything);
-        self.for_scripts = if is_free { Bytes::new() } else { [&self.name[..], &self.rights()].join(&b' ').into() };
-        if is_stored || self.describe().len() <= MAX_RULES_BYTES { Ok(self) } else { Err(RuleError::Name(TOO_LARGE)) }
+        self.for_scripts =
+            if is_free { Bytes::new() } else { [&self.name[..], &self.for_storing().rights()].join(&b' ').into() };
+        self
     }
 
     fn apply(&mut self, rule: &[u8], is_stored: bool) -> Result<(), &'static str> {
@@ -225,6 +245,18 @@ impl User {
     pub(crate) fn describe(&self) -> Vec<u8> {
         let passwords: String = self.passwords.iter().map(|hash| format!(" #{}", hex(hash))).collect();
         [format!("{}{passwords} ", self.flags().join(" ")).into_bytes(), self.rights()].concat()
+    }
+
+    /// As [`User::describe`], for the table and for backups. Earlier releases read the same rights from them.
+    pub(crate) fn stored_rules(&self) -> Vec<u8> {
+        self.for_storing().describe()
+    }
+
+    /// Only its rules are of use.
+    fn for_storing(&self) -> User {
+        let mut user = self.clone();
+        user.selectors.iter_mut().for_each(|selector| selector.restate(Reading::Stored));
+        user
     }
 
     /// Its name and rights, for the leader that runs its script. Empty if it may do everything.

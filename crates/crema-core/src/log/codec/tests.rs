@@ -63,7 +63,12 @@ fn all_ops() -> Vec<Op<'static>> {
         Op::DbSize(DbSize { db: 3 }),
         Op::PinIndex(PinIndex { db: 3, name: b"i", id: u128::MAX }),
         Op::AskIndex(AskIndex {
-            call: IndexCall { db: 3, resp3: true, command: IndexCall::ALL_KEYS, allowed: IndexCall::ALL_KEYS },
+            call: IndexCall {
+                db: 3,
+                style: crate::operation::search_index::Style::Resp3,
+                command: IndexCall::ALL_KEYS,
+                allowed: IndexCall::ALL_KEYS,
+            },
             round: &[0, 0],
         }),
         Op::AllKeys(crate::operation::keyspace::AllKeys {

@@ -200,6 +200,12 @@ impl Field {
         Ok(Field { identifier: Bytes::copy_from_slice(identifier), name, path, kind, flags })
     }
 
+    /// Whether it sorts and groups in lower case. As in Redis, no field of JSON does.
+    pub(crate) fn is_folded(&self) -> bool {
+        let keeps_case = self.path.is_some() || self.has(Flag::Unnormalised) || self.has(Flag::CaseSensitive);
+        self.has(Flag::Sortable) && !keeps_case
+    }
+
     pub(crate) fn has(&self, flag: Flag) -> bool {
         self.flags >> flag as u8 & 1 == 1
     }

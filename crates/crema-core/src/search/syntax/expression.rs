@@ -4,7 +4,7 @@ use super::arguments::{bad, error, number, shown, unsupported};
 use crate::operation::failure::{Done, Failure};
 use crate::operation::work::Work;
 use crate::search::limits::MAX_NESTING;
-use crate::search::text::{is_letter, lower, take_escaped};
+use crate::search::text::{is_letter, lower, take_escaped, take_value};
 use crate::search::value::{Properties, Value};
 use bytes::Bytes;
 use std::cmp::Ordering;
@@ -187,7 +187,7 @@ impl Parser<'_> {
             return Ok(Expression::Property(take_escaped(&mut self.rest, is_letter).into()));
         }
         if let Some(quote) = ["\"", "'"].into_iter().find(|quote| self.take(quote)) {
-            let text = take_escaped(&mut self.rest, |byte| [byte] != quote.as_bytes());
+            let text = take_value(&mut self.rest, |byte| [byte] != quote.as_bytes());
             return self.expect(quote).map(|()| Expression::Literal(Value::Text(text.into())));
         }
         let mut word = lower(take_escaped(&mut self.rest, |byte| is_letter(byte) || byte == b'.'));

@@ -6,7 +6,9 @@
 //!   operand  = ( "-" | "~" | "@field:" ) operand  |  ( "(" group ")" | word | phrase | "*" | {tags} | [range] ) [ attributes ]
 //! ```
 //!
-//! A part with only stop words is `None`, and drops out. The value of a parameter is never parsed.
+//! In dialect 1, "-" and "~" apply to a group, and a field to a list of plain words with its alternatives.
+//!
+//! A part with only stop words is `None`, and drops out. The value of a parameter is never parsed, and never drops out.
 
 use super::arguments::{Arguments, bad, error, number, shown, unsupported};
 use super::definition::{Definition, FieldId, Flag, Kind, MAX_WEIGHT};
@@ -16,7 +18,7 @@ use crate::operation::collections::Point;
 use crate::operation::failure::{Done, Failure};
 use crate::operation::work::Work;
 use crate::search::limits::{MAX_NESTING, MAX_RESULTS};
-use crate::search::text::{self, is_letter, lower, take_escaped};
+use crate::search::text::{self, is_blank, is_escapable, is_letter, lower, take_escaped, take_value, unescaped};
 use crate::search::vector;
 use bytes::Bytes;
 use std::rc::Rc;
@@ -37,9 +39,10 @@ struct Parser<'p> {
 
 type Part = Done<Option<Condition>>;
 
+const NOTHING: Condition = Condition::Or(Vec::new());
+
 pub(crate) fn parse(request: &Request<'_>, definition: &Definition, work: &mut Work) -> Done<Query> {
-    let query =
-        Query { condition: Condition::Or(Vec::new()), scored: Vec::new(), nearest: None, distances: Vec::new() };
+    let query = Query { condition: NOTHING, scored: Vec::new(), nearest: None, distances: Vec::new() };
     let mut parser = Parser { rest: request.query, request, definition, work, depth: 0, query };
     let texts = definition.ids().filter(|id| matches!(definition.field(*id).kind, Kind::Text { .. })).collect();
     if parser.peek().is_some()
@@ -60,11 +63,21 @@ fn join(parts: Vec<Option<Condition>>, all: fn(Vec<Condition>) -> Condition) -> 
 
 impl<'p> Parser<'p> {
     fn group(&mut self, fields: &Fields) -> Part {
+        self.group_until(b"", fields)
+    }
+
+    /// What follows a sign. In dialect 1, it ends only before one of the `ends`.
+    fn signed(&mut self, ends: &[u8], fields: &Fields) -> Part {
+        if self.request.is_dialect_1 { self.group_until(ends, fields) } else { self.operand(fields) }
+    }
+
+    fn group_until(&mut self, ends: &[u8], fields: &Fields) -> Part {
         let (mut outer, mut inner) = (Vec::new(), vec![self.operand(fields)?]);
         // Only in dialect 1 does `|` bind tighter than a blank.
         let [tight, loose] =
             if self.request.is_dialect_1 { [Condition::Or, Condition::And] } else { [Condition::And, Condition::Or] };
-        while !matches!(self.peek(), None | Some(b')' | b'=')) {
+        while self.peek().is_some_and(|next| !b")=".contains(&next) && (!ends.contains(&next) || self.number_len() > 0))
+        {
             if self.take("|") != self.request.is_dialect_1 {
                 outer.push(join(std::mem::take(&mut inner), tight));
             }
@@ -84,11 +97,11 @@ impl<'p> Parser<'p> {
         let part = if self.take("(") {
             self.group(fields).and_then(|group| self.expect(")").map(|()| group))?
         } else if self.number_len() == 0 && self.take("-") {
-            let inner = self.operand(fields)?;
+            let inner = self.signed(b"-~\"", fields)?;
             self.query.scored.truncate(scored);
             inner.map(|inner| Condition::Not(inner.into()))
         } else if self.take("~") {
-            self.operand(fields)?.map(|_| Condition::And(Vec::new()))
+            self.signed(b"~", fields)?.map(|_| Condition::And(Vec::new()))
         } else if self.peek() == Some(b'@') {
             self.in_fields(fields)?
         } else {
@@ -136,25 +149,39 @@ impl<'p> Parser<'p> {
         if let Some(quoted) = self.quoted()? {
             return self.phrase(quoted, fields);
         }
+        let is_list = self.request.is_dialect_1 && self.is_plain_word_next(true);
         let mut words = vec![self.word(fields)?];
-        while self.request.is_dialect_1 && self.peek().is_some_and(is_letter) {
+        while is_list && self.is_plain_word_next(words.len() == 1) {
             words.push(self.word(fields)?);
         }
         Ok(join(words, Condition::And))
     }
 
+    /// It is no stop word, and has no star.
+    fn is_plain_word_next(&mut self, may_be_number: bool) -> bool {
+        let mut rest = self.peek().map_or(&[][..], |_| self.rest);
+        let fits = match self.number_len() {
+            0 => Some(lower(take_value(&mut rest, is_letter)))
+                .is_some_and(|word| !word.is_empty() && !self.definition.stop_words.has(&word)),
+            len => rest.split_off(..len).is_some() && may_be_number,
+        };
+        fits && !rest.starts_with(b"*")
+    }
+
     fn word(&mut self, fields: &Fields) -> Part {
-        let before = self.take_here("*");
+        let (before, is_parameter) = (self.take_here("*"), self.take_here("$"));
         let word = lower(match self.number_len() {
-            _ if self.take_here("$") => self.parameter()?.to_vec(),
-            0 => take_escaped(&mut self.rest, is_letter),
+            _ if is_parameter => self.text_parameter()?,
+            0 => take_value(&mut self.rest, is_letter),
             len => self.rest.split_off(..len).unwrap_or_default().to_vec(),
         });
         self.count(word.len())?;
         let all = match (before, word.is_empty(), self.take_here("*")) {
+            (false, true, false) if is_parameter => return self.phrase(b"", fields),
+            (_, true, _) if is_parameter => return Ok(Some(NOTHING)),
             (true, true, false) => return Ok(Some(Condition::And(Vec::new()))),
             (_, true, _) => return Err(self.mistake()),
-            (false, _, false) if self.definition.stop_words.has(&word) => return Ok(None),
+            (false, _, false) if self.definition.stop_words.has(&word) => return Ok(is_parameter.then_some(NOTHING)),
             (false, _, false) if !self.request.is_verbatim => {
                 let has_stems = |id: &FieldId| !self.definition.field(*id).has(Flag::NoStem);
                 let stemmed = if fields.iter().all(has_stems) {
@@ -183,14 +210,14 @@ impl<'p> Parser<'p> {
             return Ok(Some(Condition::Has(terms(b""))));
         }
         if self.take_here("*") {
-            let prefix = lower(take_escaped(&mut &*quoted, |_| true));
+            let prefix = lower(unescaped(quoted));
             return Ok(Some(Condition::Has(Terms::pattern(Class::Word, (false, prefix, true), fields))));
         }
         let words = text::words(quoted, &self.definition.stop_words);
         let words = words.map(|word| self.count(word.len()).map(|()| word)).collect::<Done<Vec<_>>>()?;
         self.query.scored.extend(words.iter().map(|word| (terms(word), 1.0)));
         Ok(Some(match &words[..] {
-            [] => Condition::Or(Vec::new()),
+            [] => NOTHING,
             [word] => Condition::Has(terms(word)),
             _ => Condition::Phrase(words, fields.clone()),
         }))
@@ -215,10 +242,8 @@ impl<'p> Parser<'p> {
         ids.sort_unstable();
         let fields = outer.iter().copied().filter(|id| ids.binary_search(id).is_ok()).collect();
         let mut parts = vec![self.operand(&fields)?];
-        let is_followed_by_word =
-            |rest: &[u8]| rest[1..].trim_ascii_start().first().is_some_and(|byte| is_letter(*byte));
-        while self.request.is_dialect_1 && self.peek() == Some(b'|') && is_followed_by_word(self.rest) {
-            parts.push(self.expect("|").and_then(|()| self.operand(&fields))?);
+        while self.request.is_dialect_1 && self.take("|") {
+            parts.push(self.operand(&fields)?);
         }
         Ok(join(parts, Condition::Or))
     }
@@ -265,17 +290,12 @@ impl<'p> Parser<'p> {
         self.check_type(id, "TAG")?;
         let (fields, mut all) = ([id].into(), Vec::new());
         while all.is_empty() || self.take("|") {
-            self.rest = self.rest.trim_ascii_start();
-            let before = self.take_here("*");
-            let tag = match self.quoted()? {
-                Some(mut quoted) => take_escaped(&mut quoted, |_| true),
-                None if self.take_here("$") => self.parameter()?.to_vec(),
-                None if self.rest.starts_with(b"w'") => return Err(unsupported("wildcard matching", self.rest)),
-                None if self.rest.first().is_none_or(|byte| b"|}*".contains(byte)) => return Err(self.mistake()),
-                None => take_escaped(&mut self.rest, |byte| !b"|{}*".contains(&byte)),
-            };
-            let behind = self.take_here("*");
-            let tag = if before || behind { tag } else { tag.trim_ascii().to_vec() };
+            self.take_while(is_blank);
+            let (before, tag, behind) = (self.take_here("*"), self.tag()?, self.take_here("*"));
+            if tag.is_empty() && (before || behind) {
+                all.push(NOTHING);
+                continue;
+            }
             if tag.is_empty() {
                 self.require(id, Flag::IndexEmpty)?;
             }
@@ -284,6 +304,33 @@ impl<'p> Parser<'p> {
             all.push(Condition::Has(Terms::pattern(Class::Value(id), (before, tag, behind), &fields)));
         }
         self.expect("}").map(|()| Condition::Or(all))
+    }
+
+    /// A quoted text, or words and parameters. One blank stands for all that separate these.
+    fn tag(&mut self) -> Done<Vec<u8>> {
+        const ENDS: &[u8] = b"|{}*";
+        let start = self.rest;
+        if let Some(quoted) = self.quoted()? {
+            return Ok(unescaped(quoted));
+        }
+        self.rest = start;
+        if start.starts_with(b"w'") {
+            return Err(unsupported("wildcard matching", start));
+        }
+        let (mut words, mut end) = (Vec::new(), start);
+        while self.rest.first().is_some_and(|byte| !ENDS.contains(byte)) {
+            words.push(match self.take_here("$") {
+                true => self.text_parameter()?,
+                false => take_value(&mut self.rest, |byte| !ENDS.contains(&byte) && !is_blank(byte)),
+            });
+            end = self.rest;
+            if self.take_while(is_blank).is_empty() {
+                break;
+            }
+            self.count(0)?;
+        }
+        self.rest = end;
+        if words.is_empty() { Err(self.mistake()) } else { Ok(words.join(&b' ')) }
     }
 
     fn range(&mut self, id: FieldId) -> Done<Condition> {
@@ -419,6 +466,12 @@ impl<'p> Parser<'p> {
         self.count(value.len()).map(|()| *value)
     }
 
+    /// For a word or a tag.
+    fn text_parameter(&mut self) -> Done<Vec<u8>> {
+        self.parameter()
+            .map(|value| if self.request.has_escaped_parameters { unescaped(value) } else { value.to_vec() })
+    }
+
     /// With its backslashes.
     fn quoted(&mut self) -> Done<Option<&'p [u8]>> {
         let [quote @ (b'"' | b'\''), inner @ ..] = self.rest else { return Ok(None) };
@@ -449,7 +502,7 @@ impl<'p> Parser<'p> {
     fn peek(&mut self) -> Option<u8> {
         let is_ignored = |rest: &[u8]| match rest {
             [b'!', after @ ..] => !after.starts_with(b"="),
-
+            [b'\\', after @ ..] => after.first().is_none_or(|next| !is_escapable(*next)),
             // Redis OM puts them around words that may have other forms.
             [b'\'', ..] => self.request.is_dialect_1,
             [b'=', after @ ..] => !matches!(after, [b'=' | b'>', ..]),

@@ -3,6 +3,7 @@
 use super::arguments::{Arguments, Keyword, bad, error, shown, unsupported};
 use super::stages::{self, SortKey, Stage};
 use crate::operation::failure::Done;
+use crate::operation::search_index::Style;
 use crate::search::limits::{MAX_FIELDS, MAX_RESULTS, MAX_STAGES};
 use bytes::Bytes;
 use std::collections::BTreeMap;
@@ -42,6 +43,8 @@ pub(crate) struct Request<'a> {
     pub(crate) verb: Verb,
     pub(crate) query: &'a [u8],
     pub(crate) parameters: BTreeMap<&'a [u8], &'a [u8]>,
+    /// See [`Style::escapes_parameters`](crate::operation::search_index::Style::escapes_parameters).
+    pub(crate) has_escaped_parameters: bool,
     pub(crate) is_dialect_1: bool,
     pub(crate) is_verbatim: bool,
     pub(crate) scorer: Scorer,
@@ -59,10 +62,11 @@ pub(crate) struct Request<'a> {
 }
 
 impl<'a> Request<'a> {
-    /// For the whole command.
-    pub(crate) fn parse(mut args: Arguments<'a>) -> Done<Request<'a>> {
+    pub(crate) fn parse(words: &'a [&'a [u8]], style: Style) -> Done<Request<'a>> {
+        let mut args = Arguments(words);
         let (verb, _index) = (Verb::of(args.next().unwrap_or_default())?, args.next());
         let mut request = Request { verb, query: b"*", is_dialect_1: true, rows: 0..usize::MAX, ..Request::default() };
+        request.has_escaped_parameters = style.escapes_parameters();
         match verb {
             Verb::Search => request.read_search(args)?,
             Verb::Aggregate => request.read_aggregate(args)?,

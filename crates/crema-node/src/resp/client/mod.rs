@@ -134,7 +134,8 @@ impl ClientState {
         let (now, version) = (ctx.now, ctx.view.cluster_version);
         self.parsed += 1;
         let seed = now.mono.0 ^ self.parsed.rotate_left(40) ^ self.info.id.rotate_left(24);
-        Caller { db: self.db, now: now.wall, proto: self.proto, seed, version, origin: Origin::Client }
+        let is_rust_client = self.info.is_program || self.is_remote_handle;
+        Caller { db: self.db, now: now.wall, proto: self.proto, seed, version, origin: Origin::Client, is_rust_client }
     }
 
     pub(crate) fn appearance(&self, ctx: &Context<'_>) -> Appearance {

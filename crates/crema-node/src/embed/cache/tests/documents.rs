@@ -45,7 +45,8 @@ async fn an_index_is_defined_and_searched() {
     use crate::{Distance, Query, Schema, SearchIndex};
     let node = ready(alone()).await;
     for i in 0..12 {
-        let tea = json!({ "name": "green leaves", "shop": format!("{} | *", i % 2), "price": i, "the taste": [i, 0] });
+        let tea =
+            json!({ "name": "green leaves", "shop": format!(r"{} | \* ", i % 2), "price": i, "the taste": [i, 0] });
         node.document(format!("tea:{i}")).put("$", &tea).await.unwrap();
     }
     for cache in [connect(format!("redis://{}", redis_addr(&node))).await.unwrap(), node.clone()] {
@@ -58,7 +59,7 @@ async fn an_index_is_defined_and_searched() {
             (found.total, found.hits.len(), &found.hits[0].document::<Value>().unwrap()["price"]),
             (12, 1, &json!(10))
         );
-        let query = Query::new("@shop:{$shop}").parameter("shop", "1 | *").nearest(2, "the taste", &[4.5, 0.0]);
+        let query = Query::new("@shop:{$shop}").parameter("shop", r"1 | \* ").nearest(2, "the taste", &[4.5, 0.0]);
         let nearest =
             Vec::from_iter(teas.search(query).await.unwrap().hits.into_iter().map(|hit| (hit.key, hit.distance)));
         assert_eq!(nearest, [("tea:5".into(), Some(0.25)), ("tea:3".into(), Some(2.25))]);
