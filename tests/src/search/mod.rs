@@ -18,6 +18,12 @@ pub struct Shards {
     definition: OwnedArgs,
     /// Log time and wall time.
     pub now: LogTime,
+    /// The cluster version, as the client's node knows it.
+    version: u32,
+    /// With many, a search takes many small steps.
+    assumed_shards: Option<usize>,
+    /// Bytes of all answers in one round of the last search.
+    largest_round: usize,
 }
 
 /// Blanks separate the words. In a query, a tab can stand for a blank.
@@ -51,7 +57,14 @@ impl Default for Shards {
     fn default() -> Shards {
         let now = LogTime(1_000_000);
         let init = ShardInit { range: SlotRange::ALL, epoch: Epoch(1), secret: 7, log_time: now, applied: LogIndex(0) };
-        Shards { all: vec![with_session(StateMachine::new(init), now)], definition: OwnedArgs::new([]), now }
+        Shards {
+            all: vec![with_session(StateMachine::new(init), now)],
+            definition: OwnedArgs::new([]),
+            now,
+            version: version::CLUSTER_VERSION,
+            assumed_shards: None,
+            largest_round: 0,
+        }
     }
 }
 
@@ -130,8 +143,10 @@ impl Shards {
             machine.indexes.begin_upkeeps(machine.table(), true).for_each(|build| _ = build.run().settle());
         }
         let number = self.all[0].0.applied().0;
+        let shards = self.assumed_shards.unwrap_or(self.all.len());
         let (mut rounds, mut replies) =
-            (Rounds::new(Rounds::request(call), (1, number), self.all.len() == 1), Vec::new());
+            (Rounds::new(Rounds::request(call), (1, number), shards, self.version), Vec::new());
+        self.largest_round = 0;
         loop {
             replies = match rounds.take(replies) {
                 Next::Ask(ops, _) => self.all.iter().map(|(machine, _)| self.read(machine, &ops)).collect(),
@@ -139,6 +154,7 @@ impl Shards {
                 Next::Done(Reply::Array(parts)) => return unite(call, &parts),
                 Next::Done(reply) => return reply,
             };
+            self.largest_round = self.largest_round.max(replies.iter().map(Reply::size).sum());
         }
     }
 

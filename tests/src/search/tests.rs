@@ -124,12 +124,26 @@ fn condition(rng: &mut Rng, depth: u32) -> String {
 }
 
 fn query(rng: &mut Rng) -> String {
-    let nearest = if rng.permille(300) { format!("=>[KNN\t{}\t@v\t$v]", rng.below(12)) } else { String::new() };
+    let count = rng.below(12) * rng.pick(&[1, 9]);
+    let nearest = if rng.permille(300) { format!("=>[KNN\t{count}\t@v\t$v]") } else { String::new() };
     let (verb, options) = *rng.pick(&[
-        ("search", "withscores return 2 a n limit 2 20"),
+        ("search", "withscores return 2 a n limit #"),
         ("search", "sortby n desc nocontent"),
+        ("search", "sortby tag limit #"),
         ("aggregate", "addscores groupby 1 @tag reduce sum 1 @__score reduce count 0"),
+        ("aggregate", "filter exists(@n) apply @n%7 as m sortby 2 @m desc limit # apply @m+1 as k"),
+        (
+            "aggregate",
+            "load 1 @__key filter @n!=3 groupby 1 @b reduce first_value 1 @__key reduce stddev 1 @n reduce min 1 @n",
+        ),
+        (
+            "aggregate",
+            "sortby 1 @n limit # groupby 0 reduce tolist 1 @b reduce quantile 2 @n 0.3 reduce count_distinct 1 @a",
+        ),
+        ("aggregate", "apply lower(@b) as c filter exists(@c)"),
     ]);
+    let options =
+        options.replace('#', &format!("{} {}", rng.below(9) * rng.pick(&[0, 0, 1, 20]), rng.pick(&[0, 3, 20, 99])));
     format!("ft.{verb} i {}{nearest} {options} params 2 v {} dialect 2", condition(rng, 3), vector(rng))
 }
 
@@ -145,11 +159,13 @@ fn an_index_equals_the_oracle_through_writes_expiry_transactions_splits_and_merg
         );
         [&mut shards, &mut model].into_iter().for_each(|both| _ = both.run(&words(&create)));
         let mut upkeeps = Vec::new();
-        for step in 0..150 {
+        for step in 0..240 {
             (shards.now, model.now) = (LogTime(shards.now.0 + 20), LogTime(shards.now.0 + 20));
             let mut lines = Vec::from_iter((0..rng.below(keys / 4)).map(|_| write(rng, keys)));
             lines.iter().for_each(|line| _ = model.run(&words(line)));
             let search = query(rng);
+            shards.assumed_shards = rng.permille(600).then_some(1_000);
+            shards.version = *rng.pick(&[version::SEARCH_VERSION, version::CLUSTER_VERSION, version::CLUSTER_VERSION]);
             let (expected, is_atomic) = (model.scan(&words(&search)), shards.all.len() == 1 && rng.permille(400));
             if is_atomic {
                 lines.insert(lines.len() / 2, query(rng));
@@ -182,7 +198,9 @@ fn an_index_equals_the_oracle_through_writes_expiry_transactions_splits_and_merg
 fn long_searches_keep_their_moments_whichever_ends_first() {
     let (mut shards, search) = (Shards::default(), OwnedArgs::new(words("ft.search i @n:[0\t99]")));
     let Parsed::Index(call) = shards.parse(&search) else { unreachable!() };
-    let Next::Ask(ops, _) = Rounds::new(Rounds::request(call), (1, 1), true).take(Vec::new()) else { unreachable!() };
+    let Next::Ask(ops, _) = Rounds::new(Rounds::request(call), (1, 1), 1, shards.version).take(Vec::new()) else {
+        unreachable!()
+    };
     (0..4).for_each(|key| _ = shards.run(&words(&format!("hset d{key} n 0 large {}", "x".repeat(key * 1_000)))));
     shards.run(&words("ft.create i schema n numeric"));
     let machine = &shards.all[0].0;
@@ -259,4 +277,36 @@ fn dropping_an_index_deletes_the_same_keys_before_and_after_its_build() {
         assert_eq!(shards.run(&words("ft.dropindex i dd")), "+OK\r\n");
         assert_eq!(["d1", "d2", "e"].map(|key| text(&shards.run(&words(&format!("hlen {key}"))))), ["0", "1", "1"]);
     }
+}
+
+#[test]
+fn each_page_is_right_and_no_round_has_the_rows_before_it() {
+    let (mut shards, mut model, rng) = (Shards::default(), Shards::default(), &mut Rng::new(1));
+    let mut lines =
+        vec!["ft.create i schema n numeric v vector flat 6 type float32 dim 3 distance_metric l2".to_owned()];
+    lines.extend((0..500).map(|i| format!("hset d{i} n {} v {} text {:0900}", i % 99, vector(rng), 0)));
+    lines.iter().for_each(|line| _ = (shards.run(&words(line)), model.run(&words(line))));
+    [100, 9_000].into_iter().for_each(|slot| shards.split(Slot(slot)));
+    shards.assumed_shards = Some(1_000);
+    for search in ["* sortby n limit # 5", "*=>[KNN\t480\t@v\t$v] sortby n limit # 5 params 2 v AAA?AAB?AAC?"] {
+        for offset in [0, 15, 16, 17, 48, 250, 475, 479, 480, 495, 499, 500, 9_999] {
+            let line = format!("ft.search i {}", search.replace('#', &offset.to_string()));
+            assert_eq!(shards.run(&words(&line)), model.scan(&words(&line)), "{line}");
+            assert!(shards.largest_round < 6_000, "{line}: {} bytes", shards.largest_round);
+        }
+    }
+    for steps in ["filter @n==7 limit 2 2", "groupby 0 reduce avg 1 @n reduce first_value 3 @text by @n"] {
+        let line = format!("ft.aggregate i * load 1 @text {steps}");
+        assert_eq!(shards.run(&words(&line)), model.scan(&words(&line)), "{line}");
+        assert!(shards.largest_round < 6_000, "{line}: {} bytes", shards.largest_round);
+    }
+}
+
+#[test]
+fn the_only_shard_finds_a_late_page_itself() {
+    let mut shards = Shards::default();
+    (0..9_000).for_each(|i| _ = shards.run(&words(&format!("hset d{i} n {i}"))));
+    shards.run(&words("ft.create i schema n numeric"));
+    assert_eq!(text(&shards.run(&words("ft.search i * sortby n limit 8900 2"))), "9000 d8900 n 8900 d8901 n 8901");
+    assert!(shards.largest_round < 200, "{} bytes", shards.largest_round);
 }

@@ -13,6 +13,10 @@ impl search::Job for WriteSet {
         self.execute_each(ops)
     }
 
+    fn has_version(&self, version: u32) -> bool {
+        self.version.at_least(version)
+    }
+
     fn catalog(&self) -> Arc<Catalog> {
         self.own_shard().extras.catalog.clone()
     }

@@ -4,6 +4,7 @@ use super::document::Documents;
 use super::index::Index;
 use super::matching::Finder;
 use super::oracle::Scan;
+use super::page::{Pager, ReplyBytes};
 use super::part::{Outcome, Part, Stamp, Wants};
 use super::rows::Search;
 use super::score::Counts;
@@ -57,36 +58,44 @@ pub(super) struct Shard<'a> {
     /// If it is there, it finds the rows in place of the index.
     pub(super) scan: Option<Scan>,
     pub(super) stamp: Stamp,
-    pub(super) most_bytes: usize,
+    pub(super) reply: ReplyBytes,
 }
 
 impl Shard<'_> {
-    /// Fails at a limit.
-    pub(super) fn answer(&self, call: IndexCall<'_>, wants: Wants, work: &mut Work) -> Result<Reply, OpError> {
-        let mut rows = Bytes::new();
-        let outcome = match self.outcome(call, wants, &mut rows, work) {
-            Ok(outcome) => outcome,
-            Err(Failure::Undecided) => return Ok(Reply::Nil),
+    /// Also returns [`Part::omitted_bytes`]. Fails at a limit.
+    pub(super) fn answer(&self, call: IndexCall<'_>, wants: Wants, work: &mut Work) -> Result<(Reply, usize), OpError> {
+        let part = match self.part(call, wants, work) {
+            Ok(part) => part,
+            Err(Failure::Undecided) => return Ok((Reply::Nil, 0)),
             Err(failure) => match super::reply::of_failure(failure) {
-                Reply::Encoded(text) => Outcome::Failed(text),
+                Reply::Encoded(text) => Part::new(Outcome::Failed(text), Bytes::new()),
                 Reply::Error(limit) => return Err(limit),
-                other => return Ok(other),
+                other => return Ok((other, 0)),
             },
         };
-        Ok(Part { range: self.stamp.range, outcome, rows }.encode())
+        let omitted_bytes = part.omitted_bytes;
+        Ok((Part { range: self.stamp.range, ..part }.encode(), omitted_bytes))
     }
 
-    fn outcome(&self, call: IndexCall<'_>, wants: Wants, rows: &mut Bytes, work: &mut Work) -> Done<Outcome> {
+    fn part(&self, call: IndexCall<'_>, wants: Wants, work: &mut Work) -> Done<Part> {
+        let without_rows = |outcome| Ok(Part::new(outcome, Bytes::new()));
         if !cfg!(feature = "search") {
             return Err("a node has no search: build its program with the feature `search` of crema-node".into());
         }
         work.add(call.command.check().unwrap_or(0) / 2)?;
         let words = Vec::from_iter(call.command.iter());
+        if let Wants::Definition = wants {
+            return without_rows(Outcome::Defined(self.documents.is_some(), self.definitions.len()));
+        }
+        work.scratch.hold(Request::parsed_bytes(&words))?;
         let request = Request::parse(&words, call.style)?;
         let uncounted = Outcome::Counted(self.stamp, Counts::default());
         if request.verb == Verb::List {
             let names = self.definitions.keys().filter(|(db, _)| *db == call.db).map(|(_, name)| name.clone());
-            return Ok(if let Wants::Counts = wants { uncounted } else { Outcome::Listed(names.collect()) });
+            return without_rows(match wants {
+                Wants::Counts => uncounted,
+                _ => work.add(4 * self.definitions.len()).map(|()| Outcome::Listed(names.collect()))?,
+            });
         }
         let documents = self.documents.ok_or_else(|| match request.verb {
             Verb::Search | Verb::Aggregate => error(format!("{}: no such index", shown(call.name()))),
@@ -94,23 +103,31 @@ impl Shard<'_> {
         })?;
         check_rights(call, documents.definition, work)?;
         let search = Search::new(&request, documents, work)?;
-        Ok(match wants {
-            Wants::Counts if search.query.scored.is_empty() => uncounted,
-            Wants::Counts => {
-                Outcome::Counted(self.stamp, (self.index)(documents, work)?.count(documents, &search.query, work)?)
+        let (counts, step) = match wants {
+            Wants::Counts | Wants::Definition if search.query.scored.is_empty() => return without_rows(uncounted),
+            Wants::Counts | Wants::Definition => {
+                let counts = (self.index)(documents, work)?.count(documents, &search.query, work)?;
+                return without_rows(Outcome::Counted(self.stamp, counts));
             }
-            Wants::Result(_) if request.verb == Verb::Info => {
-                let source = documents.definition.source.args().from(0).map(Bytes::copy_from_slice);
-                Outcome::Described(source.collect(), (self.index)(documents, work)?.figures(documents, work)?)
+            Wants::Result(counts) => (counts, None),
+            Wants::Step(counts, step) => (counts, Some(step)),
+        };
+        if request.verb == Verb::Info {
+            let source = documents.definition.source.args().from(0).map(Bytes::copy_from_slice).collect();
+            return without_rows(Outcome::Described(source, (self.index)(documents, work)?.figures(documents, work)?));
+        }
+        let index;
+        let finder: &dyn Finder = match &self.scan {
+            Some(scan) => scan,
+            None => {
+                index = (self.index)(documents, work)?;
+                &index
             }
-            Wants::Result(counts) => {
-                let found;
-                (found, *rows) = match &self.scan {
-                    Some(scan) => search.find(scan, counts, self.most_bytes, work)?,
-                    None => search.find(&(self.index)(documents, work)?, counts, self.most_bytes, work)?,
-                };
-                Outcome::Found(found)
-            }
-        })
+        };
+        let pager = Pager::new((&search, finder), counts, self.reply, work)?;
+        match step {
+            Some(step) => pager.answer(&step, work),
+            None => pager.rows_up_to_page(work),
+        }
     }
 }

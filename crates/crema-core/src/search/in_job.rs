@@ -2,8 +2,9 @@
 
 use super::answer::{INDEX_EXISTS, UNKNOWN_INDEX, check_rights};
 use super::limits::{MAX_BYTES_OF_ALL_DEFINITIONS, MAX_DEFINITION_BYTES, MAX_INDEXES};
-use super::part::{At, Part, Round, Wants};
+use super::part::{At, Outcome, Part, Round, Wants};
 use super::rounds::{Missed, parts_of, sum};
+use super::selection::Selection;
 use super::syntax::arguments::{Arguments, bad, error};
 use super::syntax::definition::Definition;
 use super::syntax::request::Verb;
@@ -19,12 +20,16 @@ use crate::operation::search_index::{AskIndex, IndexCall};
 use crate::operation::work::Work;
 use crate::reply::Reply;
 use crate::syntax::{List, OwnedArgs};
+use crate::version::SELECTION_VERSION;
 use std::sync::Arc;
 
 /// The write sets of a job.
 pub(crate) trait Job {
     /// Several shards answer [`AskIndex`] with an array.
     fn run(&self, ops: &[Op<'_>]) -> Vec<Reply>;
+
+    /// Whether the cluster has finalised it.
+    fn has_version(&self, version: u32) -> bool;
 
     /// Of the job's own shard.
     fn catalog(&self) -> Arc<Catalog>;
@@ -39,12 +44,23 @@ pub(crate) fn execute(call: IndexCall<'_>, job: &dyn Job) -> Reply {
     let result = Verb::of(words.first().copied().unwrap_or_default()).and_then(|verb| match verb {
         Verb::Create => create(call, rest, job),
         Verb::Drop => drop_index(call, rest, job),
-        _ => {
-            let (_, counts) = sum(&ask(call, Wants::Counts, job)?.0);
-            Ok(reply::unite(call, &ask(call, Wants::Result(Some(counts)), job)?.1))
-        }
+        _ => search(call, job).map(|parts| reply::unite(call, &parts)),
     });
     result.unwrap_or_else(reply::of_failure)
+}
+
+fn search(call: IndexCall<'_>, job: &dyn Job) -> Done<Vec<Reply>> {
+    let (stamps, counts) = sum(&ask(call, Wants::Counts, job)?.0);
+    if !job.has_version(SELECTION_VERSION) {
+        return Ok(ask(call, Wants::Result(Some(counts)), job)?.1);
+    }
+    let mut selection = Selection::new(stamps.len());
+    loop {
+        let (parts, replies) = ask(call, Wants::Step(Some(counts.clone()), selection.step().clone()), job)?;
+        if selection.take(&parts) {
+            return Ok(replies);
+        }
+    }
 }
 
 /// The parts, and the same as replies.
@@ -66,6 +82,12 @@ fn ask(call: IndexCall<'_>, wants: Wants, job: &dyn Job) -> Done<(Vec<Part>, Vec
 
 /// For each shard, whether it has the index. Also the most indexes in one.
 fn owners(call: IndexCall<'_>, job: &dyn Job) -> Done<(Vec<bool>, usize)> {
+    if job.has_version(SELECTION_VERSION) {
+        let defined =
+            |part: &Part| if let Outcome::Defined(has, count) = part.outcome { (has, count) } else { (false, 0) };
+        let (owners, counts): (_, Vec<_>) = ask(call, Wants::Definition, job)?.0.iter().map(defined).unzip();
+        return Ok((owners, counts.into_iter().max().unwrap_or(0)));
+    }
     let command = OwnedArgs::new([&b"ft._list"[..]]);
     let (parts, _) = ask(IndexCall { command: List::Args(command.args(), 0), ..call }, Wants::Result(None), job)?;
     let lists = parts.iter().map(info::names_in);

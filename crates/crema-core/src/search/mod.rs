@@ -2,8 +2,8 @@
 //!
 //! ```text
 //!   apply --changed keys--> indexes --> indexer --> generation --the first thread that needs it--> index
-//!                                                                                                   |
-//!   client's node:  rounds --AskIndex--> each shard: shard_view (or private, in a job) --> answer --> rows
+//!                                                                                                       |
+//!   client's node:  rounds, selection --AskIndex--> each shard: shard_view (or private, in a job) --> answer --> page --> rows
 //!                      \--parts--> reply, aggregate, info
 //! ```
 //!
@@ -13,6 +13,7 @@ mod aggregate;
 mod answer;
 mod best;
 mod document;
+mod exact_sum;
 mod generation;
 mod in_job;
 mod index;
@@ -22,12 +23,14 @@ mod info;
 mod limits;
 mod matching;
 pub mod oracle;
+mod page;
 mod part;
 mod private;
 mod reply;
 mod rounds;
 mod rows;
 mod score;
+mod selection;
 mod shard_view;
 mod syntax;
 

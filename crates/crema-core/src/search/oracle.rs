@@ -2,7 +2,7 @@
 
 use super::document::{Document, Documents};
 use super::matching::{Finder, Hit, Show, holds};
-use super::part::{Outcome, Part};
+use super::page::{Pager, ReplyBytes};
 use super::score::{Counts, Occurrences, Scoring, Size, frequency, occurrences};
 use super::syntax::definition::Definition;
 use super::syntax::query::Query;
@@ -26,8 +26,8 @@ pub fn scan(table: &Table, cutoff: LogTime, definition: OwnedArgs, call: IndexCa
         let scan = Scan(definition.filter.keys(table.range(), |cursor, query| table.scan(cursor, query)));
         let (request, work) = (&Request::parse(&words, call.style)?, &mut Work::new(usize::MAX));
         let search = rows::Search::new(request, Documents { definition, load, cutoff }, work)?;
-        let (found, rows) = search.find(&scan, None, usize::MAX, work)?;
-        Ok(Part { range: table.range(), outcome: Outcome::Found(found), rows }.encode())
+        let pager = Pager::new((&search, &scan), None, ReplyBytes { room: usize::MAX, most: usize::MAX }, work)?;
+        Ok(pager.rows_up_to_page(work)?.encode())
     };
     part().map_or_else(reply::of_failure, |part| reply::unite(call, &[part]))
 }

@@ -3,7 +3,7 @@
 
 use super::index::Figures;
 use super::score::Counts;
-use super::value::Properties;
+use super::value::{Properties, ordered};
 use crate::ids::{Epoch, LogIndex};
 use crate::reply::Reply;
 use crate::slot::SlotRange;
@@ -31,8 +31,80 @@ pub(crate) enum At {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum Wants {
     Counts,
-    /// Without counts, the shard uses its own.
+    /// All rows up to the end of the page. Without counts, the shard uses its own.
     Result(Option<Counts>),
+    /// Replaces `Result` from cluster version 18 on.
+    Step(Option<Counts>, Step),
+    /// Whether the shard has the index. Needs cluster version 18.
+    Definition,
+}
+
+/// Of a [selection](super::selection).
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) enum Step {
+    /// The only shard takes all steps.
+    Alone,
+    /// The lowest orders, and their rows if those are small.
+    First { shards: usize },
+    /// So many of the lowest orders.
+    Lowest(Window, usize),
+    /// So many random orders.
+    Sample(Window, usize),
+    /// The number of orders below each of these.
+    Ranks(Window, Vec<Bytes>),
+    /// The rows, or their groups.
+    Page(Window),
+}
+
+/// The matches with some orders.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Window {
+    pub(crate) ranking: Ranking,
+    pub(crate) from: Bytes,
+    /// It is exclusive.
+    pub(crate) to: Option<Bytes>,
+}
+
+/// What the *order* of a match is: bytes that no other match has.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Ranking {
+    /// Its distance and its key.
+    Distance,
+    /// That of the reply. With KNN, only the matches count whose orders by distance are below `farthest`.
+    Order { farthest: Option<Bytes> },
+}
+
+impl Default for Ranking {
+    fn default() -> Ranking {
+        Ranking::Order { farthest: None }
+    }
+}
+
+impl Ranking {
+    pub(crate) fn order_of(&self, row: Row) -> Bytes {
+        let Ranking::Distance = self else { return row.order };
+        let mut order = Vec::new();
+        write_distance_order(row.distance, &row.key, &mut order);
+        order.into()
+    }
+}
+
+/// Each order ends with it.
+#[inline]
+pub(crate) fn write_distance_order(distance: f64, key: &[u8], order: &mut Vec<u8>) {
+    order.extend_from_slice(&ordered(distance).to_be_bytes());
+    order.extend_from_slice(key);
+}
+
+impl Window {
+    pub(crate) fn empty(ranking: Ranking) -> Window {
+        Window { ranking, from: Bytes::new(), to: Some(Bytes::new()) }
+    }
+
+    #[inline]
+    pub(crate) fn has(&self, order: &[u8]) -> bool {
+        self.from[..] <= *order && self.to.as_ref().is_none_or(|to| *order < to[..])
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -46,8 +118,10 @@ pub(crate) struct Stamp {
 pub(crate) struct Part {
     pub(crate) range: SlotRange,
     pub(crate) outcome: Outcome,
-    /// Each an encoded [`Row`], ascending.
+    /// Each an encoded [`Row`] or group, ascending.
     pub(crate) rows: Bytes,
+    /// Of rows that are left out, because the client has no room for them. Such a part is never sent.
+    pub(crate) omitted_bytes: usize,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -60,6 +134,31 @@ pub(crate) enum Outcome {
     Described(Vec<Bytes>, Figures),
     /// The names of the indexes, ascending.
     Listed(Vec<Bytes>),
+    /// These answer the wishes of cluster version 18.
+    Selected(Selected),
+    Ranks(Vec<usize>),
+    /// Whether the shard has the index, and the number of all its indexes.
+    Defined(bool, usize),
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Selected {
+    /// Except for a page, it counts only the matches in the window.
+    pub(crate) found: Found,
+    /// The positions of the wanted rows among those of all shards.
+    pub(crate) page: std::ops::Range<usize>,
+    pub(crate) holds: Holds,
+}
+
+/// What the rows of a part are.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Holds {
+    /// They have no properties.
+    Orders,
+    /// All that can be in the page.
+    Rows,
+    /// Exactly those in the page, or their groups.
+    Page,
 }
 
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
@@ -89,6 +188,15 @@ impl Round {
 }
 
 impl Part {
+    /// Its shard sets the range.
+    pub(crate) fn new(outcome: Outcome, rows: Bytes) -> Part {
+        Part { range: SlotRange::ALL, outcome, rows, omitted_bytes: 0 }
+    }
+
+    pub(crate) fn selected(&self) -> Option<&Selected> {
+        if let Outcome::Selected(selected) = &self.outcome { Some(selected) } else { None }
+    }
+
     pub(crate) fn encode(self) -> Reply {
         let mut head = Vec::new();
         put(&mut head, &(self.range, self.outcome));
@@ -99,10 +207,14 @@ impl Part {
         let Reply::Bulk(bytes) = reply else { return None };
         let mut rest = &bytes[..];
         let (range, outcome) = take(&mut rest).ok()?;
-        Some(Part { range, outcome, rows: bytes.slice_ref(rest) })
+        Some(Part { range, ..Part::new(outcome, bytes.slice_ref(rest)) })
     }
 
     pub(crate) fn rows(&self) -> impl Iterator<Item = Row> {
+        self.items()
+    }
+
+    pub(crate) fn items<T: serde::de::DeserializeOwned>(&self) -> impl Iterator<Item = T> {
         let mut rest = &self.rows[..];
         std::iter::from_fn(move || take(&mut rest).ok())
     }

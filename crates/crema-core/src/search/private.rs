@@ -6,6 +6,7 @@ use super::index::Index;
 use super::indexer::{IndexId, Indexer, Indexers};
 use super::limits::SEARCH_WORK;
 use super::oracle::Scan;
+use super::page::ReplyBytes;
 use super::part::{Round, Stamp, Wants};
 use super::syntax::definition::Definition;
 use super::syntax::request::Verb;
@@ -93,7 +94,12 @@ impl PrivateIndexes {
         let allowed =
             definition.as_ref().filter(|definition| check_rights(ask.call, definition, &mut budget.work).is_ok());
         let drops = ask.call.command.iter().next().is_some_and(|name| matches!(Verb::of(name), Ok(Verb::Drop)));
-        let (own, scan) = match allowed.filter(|_| !drops || matches!(wants, Wants::Result(_))) {
+        let needs_index = match wants {
+            Wants::Definition => false,
+            Wants::Counts => !drops,
+            Wants::Result(_) | Wants::Step(..) => true,
+        };
+        let (own, scan) = match allowed.filter(|_| needs_index) {
             Some(definition) if drops && shared.as_deref().is_none_or(Indexer::is_building) => {
                 (None, Some(Scan(all_keys(overlay, definition))))
             }
@@ -105,9 +111,11 @@ impl PrivateIndexes {
         let index = &|documents: Documents<'_>, work: &mut Work| {
             own.ok_or(Failure::Undecided)?.index.without_expired(documents, work)
         };
-        let (stamp, most_bytes) = (Stamp { range: overlay.base().range(), version: None, cutoff }, budget.left());
+        let stamp = Stamp { range: overlay.base().range(), version: None, cutoff };
+        let reply = ReplyBytes { room: usize::MAX, most: budget.left() };
         budget.work.withhold_beyond(SEARCH_WORK);
-        Shard { definitions, documents, index, scan, stamp, most_bytes }.answer(ask.call, wants, &mut budget.work)
+        let shard = Shard { definitions, documents, index, scan, stamp, reply };
+        shard.answer(ask.call, wants, &mut budget.work).map(|(reply, _)| reply)
     }
 
     fn current(

@@ -1,8 +1,9 @@
 //! Unites the parts of all shards into the reply of a command.
 
+use super::aggregate::Groups;
 use super::limits::SEARCH_WORK;
-use super::part::{Found, Outcome, Part, Row};
-use super::syntax::request::{Request, Verb};
+use super::part::{Found, Holds, Outcome, Part, Row, Selected};
+use super::syntax::request::{Division, Request, Verb};
 use super::syntax::stages::Stage;
 use super::value::{Properties, Value, number_text};
 use super::{aggregate, info};
@@ -57,8 +58,11 @@ fn write(call: IndexCall<'_>, parts: &[Part], out: &mut BytesMut, work: &mut Wor
         }
         _ => {}
     }
-    let (mut total, rows) = matches(parts);
-    let rows = rows.take(request.rows.end).skip(request.rows.start);
+    let holds = parts.iter().find_map(Part::selected).map(|selected| selected.holds);
+    let Division { page, grouping, late, .. } = request.division(holds.is_some());
+    let (mut total, rows) = matches(if grouping.is_some() { &[] } else { parts });
+    let page = if holds == Some(Holds::Page) { 0..usize::MAX } else { page };
+    let rows = rows.take(page.end).skip(page.start);
     let (mut body, mut count, mut width) = (BytesMut::new(), 0, 1);
     if request.verb == Verb::Search {
         width += usize::from(request.shows_scores) + usize::from(request.has_content());
@@ -73,12 +77,17 @@ fn write(call: IndexCall<'_>, parts: &[Part], out: &mut BytesMut, work: &mut Wor
             );
         }
     } else {
-        let before_limit =
-            aggregate::run(&request.stages, &mut rows.map(|row| row.properties), work, &mut |row, work| {
-                count += 1;
-                Ok(work.scratch.hold(row.bytes()).map(|()| write_row(&mut body, proto, None, None, Some(&row)))?)
-            })?;
-        if request.stages.iter().any(|stage| !matches!(stage, Stage::Apply(..))) {
+        let mut each_row = aggregate::each_of(rows.map(|row| row.properties));
+        let mut source = |sink: aggregate::Sink<'_>, work: &mut Work| {
+            let Some(mut groups) = grouping.map(Groups::new) else { return each_row(sink, work) };
+            parts.iter().flat_map(Part::items).try_for_each(|group| groups.join(group, work))?;
+            groups.finish(sink, work)
+        };
+        let before_limit = aggregate::run(late, &mut source, work, &mut |row, work| {
+            count += 1;
+            Ok(work.scratch.hold(row.bytes()).map(|()| write_row(&mut body, proto, None, None, Some(&row)))?)
+        })?;
+        if grouping.is_some() || late.iter().any(|stage| !matches!(stage, Stage::Apply(..))) {
             total = before_limit.unwrap_or(count);
         }
     }
@@ -99,8 +108,10 @@ fn write(call: IndexCall<'_>, parts: &[Part], out: &mut BytesMut, work: &mut Wor
 
 /// The number of all matches, and the rows in their order.
 fn matches(parts: &[Part]) -> (usize, Box<dyn Iterator<Item = Row> + '_>) {
-    let found =
-        parts.iter().map(|part| if let Outcome::Found(found) = part.outcome { found } else { Found::default() });
+    let found = parts.iter().map(|part| match part.outcome {
+        Outcome::Found(found) | Outcome::Selected(Selected { found, .. }) => found,
+        _ => Found::default(),
+    });
     if let Some(count) = found.clone().find_map(|found| found.nearest) {
         let mut rows = Vec::from_iter(parts.iter().flat_map(Part::rows));
         rows.sort_by(|a, b| a.distance.total_cmp(&b.distance).then_with(|| a.key.cmp(&b.key)));

@@ -7,15 +7,18 @@
 //! ```
 //!
 //! The second round begins after the last answer of the first. If no shard has changed, all rows were current then.
+//! A [selection](super::selection) can need several rounds for the rows. They all show the same moment.
 
-use super::part::{At, Outcome, Part, Round, Stamp, Wants};
+use super::part::{At, Outcome, Part, Round, Stamp, Step, Wants};
 use super::score::Counts;
+use super::selection::Selection;
 use crate::error::OpError;
 use crate::log::codec::{OpsRef, encode_trusted};
 use crate::operation::Op;
 use crate::operation::search_index::{AskIndex, IndexCall, PinIndex};
 use crate::reply::Reply;
 use crate::slot::{SlotRange, slots_of};
+use crate::version::SELECTION_VERSION;
 use bytes::Bytes;
 
 /// A failover, a split, a merge or an unfinished build loses a pin.
@@ -32,6 +35,10 @@ pub struct Rounds {
     needs_counts: bool,
     /// Whether any such round has ended.
     is_counted: bool,
+    /// At least so many have answered, or will.
+    shards: usize,
+    /// See [`SELECTION_VERSION`].
+    selects: bool,
     awaited: Awaited,
 }
 
@@ -39,7 +46,8 @@ pub struct Rounds {
 enum Awaited {
     Nothing,
     Counts,
-    Rows,
+    /// With what the further rounds of its selection repeat.
+    Rows(Option<Box<(Selection, At, Option<Counts>)>>),
     Pin,
     Job,
 }
@@ -105,10 +113,11 @@ impl Rounds {
         if let Op::AskIndex(ask) = OpsRef::trusted(request).ok()?.iter().next()? { Some(ask.call) } else { None }
     }
 
-    /// No other search may have this `process` and this `number`.
-    pub fn new(request: Bytes, (process, number): (u64, u64), has_one_shard: bool) -> Rounds {
-        let id = u128::from(process) << 64 | u128::from(number << u8::BITS);
-        Rounds { request, id, pins: 0, needs_counts: !has_one_shard, is_counted: false, awaited: Awaited::Nothing }
+    /// No other search may have this `process` and this `number`. The cluster has so many `shards`, and this `version`.
+    pub fn new(request: Bytes, (process, number): (u64, u64), shards: usize, version: u32) -> Rounds {
+        let (id, selects) = (u128::from(process) << 64 | u128::from(number << u8::BITS), version >= SELECTION_VERSION);
+        let (needs_counts, awaited) = (shards != 1, Awaited::Nothing);
+        Rounds { request, id, pins: 0, needs_counts, is_counted: false, shards, selects, awaited }
     }
 
     /// Takes the replies to the last [`Next`].
@@ -116,28 +125,48 @@ impl Rounds {
         let request = self.request.clone();
         let Some(call) = Rounds::call(&request) else { return Next::Done(Reply::Error(OpError::EngineFailed)) };
         let pin = (self.pins > 0).then_some(At::Pin(self.id + u128::from(self.pins)));
-        let (at, wants) = match (&self.awaited, parts_of(&replies, call.db)) {
+        let round = match (std::mem::replace(&mut self.awaited, Awaited::Counts), parts_of(&replies, call.db)) {
             (Awaited::Job, _) => return Next::Done(replies.pop().unwrap_or(Reply::Nil)),
-            (Awaited::Nothing | Awaited::Pin, _) => {
-                (At::Now, if self.needs_counts { Wants::Counts } else { Wants::Result(None) })
+            (Awaited::Nothing | Awaited::Pin, _) if self.needs_counts => {
+                Round { at: pin.unwrap_or(At::Now), wants: Wants::Counts }
             }
+            (Awaited::Nothing | Awaited::Pin, _) => self.begin_rows(pin.unwrap_or(At::Now), None),
             (_, Err(Missed::Failed(reply))) => return Next::Done(reply),
             (_, Err(Missed::Moment)) => return self.again(call),
             (Awaited::Counts, Ok(parts)) => {
                 let (stamps, counts) = sum(&parts);
-                self.needs_counts = !counts.with_word.is_empty();
-                self.is_counted = true;
-                (At::Unchanged(stamps), Wants::Result(Some(counts)))
+                (self.needs_counts, self.is_counted) = (!counts.with_word.is_empty(), true);
+                self.shards = self.shards.max(parts.len());
+                self.begin_rows(pin.unwrap_or(At::Unchanged(stamps)), Some(counts))
             }
             // The one shard has split.
-            (Awaited::Rows, Ok(parts)) if parts.len() > 1 && !self.is_counted => {
+            (Awaited::Rows(_), Ok(parts)) if parts.len() > 1 && !self.is_counted => {
                 self.needs_counts = true;
                 return self.again(call);
             }
-            (Awaited::Rows, Ok(_)) => return Next::Done(Reply::Array(replies)),
+            (Awaited::Rows(None), Ok(_)) => return Next::Done(Reply::Array(replies)),
+            (Awaited::Rows(Some(mut open)), Ok(parts)) => match open.0.take(&parts) {
+                true => return Next::Done(Reply::Array(replies)),
+                false => self.continue_rows(open),
+            },
         };
-        self.awaited = if let Wants::Counts = wants { Awaited::Counts } else { Awaited::Rows };
-        Next::Ask(block(AskIndex { call, round: &Round { at: pin.unwrap_or(at), wants }.encode() }), slots_of(call.db))
+        Next::Ask(block(AskIndex { call, round: &round.encode() }), slots_of(call.db))
+    }
+
+    fn begin_rows(&mut self, at: At, counts: Option<Counts>) -> Round {
+        self.awaited = Awaited::Rows(None);
+        match (self.selects, self.is_counted) {
+            (false, _) => Round { at, wants: Wants::Result(counts) },
+            (true, false) => Round { at, wants: Wants::Step(counts, Step::Alone) },
+            (true, true) => self.continue_rows(Box::new((Selection::new(self.shards), at, counts))),
+        }
+    }
+
+    fn continue_rows(&mut self, open: Box<(Selection, At, Option<Counts>)>) -> Round {
+        let (selection, at, counts) = &*open;
+        let round = Round { at: at.clone(), wants: Wants::Step(counts.clone(), selection.step().clone()) };
+        self.awaited = Awaited::Rows(Some(open));
+        round
     }
 
     fn again(&mut self, call: IndexCall<'_>) -> Next {

@@ -1,19 +1,17 @@
-//! Turns the hits of one shard into its best rows.
+//! Gives a hit its order and its properties.
 
-use super::best::Best;
+use super::aggregate::order_of;
 use super::document::{Document, Documents};
-use super::matching::{Finder, Hit};
-use super::part::{Found, Row};
-use super::score::{Counts, Scoring};
+use super::matching::Hit;
+use super::part::write_distance_order;
 use super::syntax::arguments::{error, number, shown};
 use super::syntax::definition::{FieldId, Kind};
 use super::syntax::parser;
 use super::syntax::query::{Probe, Query};
 use super::syntax::request::{Request, Verb};
-use super::syntax::stages::Stage;
+use super::syntax::stages::{Grouping, SortKey, Stage};
 use super::text::lower;
-use super::value::{Properties, Value, ordered};
-use crate::error::OpError;
+use super::value::{Properties, Value};
 use crate::operation::collections::{Json, JsonPath, JsonValue, hash_fields, hash_value};
 use crate::operation::failure::{Done, Failure};
 use crate::operation::work::Work;
@@ -21,9 +19,6 @@ use crate::value::ValueType;
 use bytes::Bytes;
 use std::collections::BTreeSet;
 use std::rc::Rc;
-
-/// Of a hit that waits for its row, beside its order.
-const HIT_BYTES: usize = 128;
 
 /// Where a property comes from.
 #[derive(Clone)]
@@ -42,8 +37,8 @@ enum Source {
 
 /// A request for one definition.
 pub(crate) struct Search<'a> {
-    request: &'a Request<'a>,
-    documents: Documents<'a>,
+    pub(crate) request: &'a Request<'a>,
+    pub(crate) documents: Documents<'a>,
     pub(crate) query: Query,
     columns: Vec<(Bytes, Source)>,
     /// Each says whether it descends.
@@ -100,7 +95,7 @@ impl<'a> Search<'a> {
             }
             match stage {
                 Stage::Apply(_, name) => _ = made.insert(name),
-                Stage::Group(keys, reducers) => {
+                Stage::Group(Grouping { keys, reducers }) => {
                     (made, is_grouped) = (keys.iter().chain(reducers.iter().map(|one| &one.name)).collect(), true)
                 }
                 Stage::Filter(_) | Stage::Arrange(..) => {}
@@ -148,60 +143,28 @@ impl<'a> Search<'a> {
         Ok(source)
     }
 
-    /// Fails if the rows have more than `most_bytes`.
-    pub(crate) fn find(
+    /// `computed` has further keys of the order, and the properties for them.
+    pub(crate) fn write_order(
         &self,
-        finder: &dyn Finder,
-        counts: Option<Counts>,
-        most_bytes: usize,
+        hit: Hit<'_>,
+        (keys, computed): (&[SortKey], &Properties),
+        order: &mut Vec<u8>,
         work: &mut Work,
-    ) -> Done<(Found, Bytes)> {
-        let Search { request, documents, query, .. } = self;
-        let counts = counts
-            .or(query.scored.is_empty().then(Counts::default))
-            .map_or_else(|| finder.count(*documents, query, work), Ok)?;
-        let scoring = Scoring::new(request.scorer, documents.definition, query, &counts);
-        let mut found = Found { matches: 0, nearest: query.nearest.as_ref().map(|(count, _)| *count) };
-        let (mut best, mut order) =
-            (Best::<Vec<u8>, Hit<'_>>::new(found.nearest.unwrap_or(request.rows.end)), Vec::new());
-        finder.find(*documents, query, &scoring, work, &mut |hit, work| {
-            found.matches += 1;
-            self.write_order(hit, &mut order, work)?;
-            if best.limit().is_none_or(|limit| order < *limit) {
-                work.lookups(1)?;
-                work.scratch.hold(HIT_BYTES + order.len())?;
-                best.push(order.clone(), hit, |(order, _)| work.scratch.free(HIT_BYTES + order.len()));
-            }
-            Ok(())
-        })?;
-        let mut rows = Vec::new();
-        for (order, hit @ Hit { key, score, distance }) in best.finish() {
-            let (before, properties) = (rows.len(), self.properties(hit, work)?);
-            crate::wire::put(
-                &mut rows,
-                &Row { order: order.into(), key: Bytes::copy_from_slice(key), score, distance, properties },
-            );
-            if rows.len() > most_bytes {
-                return Err(OpError::ReplyTooLarge.into());
-            }
-            work.scratch.hold(rows.len() - before)?;
-        }
-        Ok((found, rows.into()))
-    }
-
-    fn write_order(&self, hit: Hit<'_>, order: &mut Vec<u8>, work: &mut Work) -> Done {
+    ) -> Done {
         order.clear();
         let (mut document, scratch) = (None, work.scratch);
         for (source, descends) in &self.order {
             self.value(source, (hit, &mut document), true, work)?.append_order(*descends, order);
         }
-        order.extend_from_slice(&ordered(hit.distance).to_be_bytes());
-        order.extend_from_slice(hit.key);
+        if !keys.is_empty() {
+            order.append(&mut order_of(computed, keys.iter().map(|key| (&key.name[..], key.descends)), work)?);
+        }
+        write_distance_order(hit.distance, hit.key, order);
         work.scratch = scratch;
         work.visit(order.len())
     }
 
-    fn properties(&self, hit: Hit<'_>, work: &mut Work) -> Done<Properties> {
+    pub(crate) fn properties(&self, hit: Hit<'_>, work: &mut Work) -> Done<Properties> {
         let (mut all, mut document, scratch) = (Properties::default(), None, work.scratch);
         for (name, source) in &self.columns {
             work.add(Work::LOOKUP + all.0.len() / 4)?;

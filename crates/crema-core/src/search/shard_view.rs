@@ -4,7 +4,8 @@ use super::answer::Shard;
 use super::document::Documents;
 use super::indexer::Frozen;
 use super::limits::{SEARCH_WORK, SHORT_WORK};
-use super::part::{At, Round, Stamp, Wants};
+use super::page::ReplyBytes;
+use super::part::{At, Round, Stamp, Step, Wants};
 use crate::error::OpError;
 use crate::extras::script_catalog::Definitions;
 use crate::mutant::{Mutant, planted};
@@ -50,7 +51,8 @@ impl ShardView {
             _ => Some(self.stamp),
         };
         let Some(stamp) = stamp else { return Ok(Reply::Nil) };
-        let (frozen, is_short, is_last) = (self.frozen.as_ref(), budget.is_short, matches!(wants, Wants::Result(_)));
+        let is_last = matches!(wants, Wants::Result(_) | Wants::Step(_, Step::Alone | Step::Page(_)));
+        let (frozen, is_short) = (self.frozen.as_ref(), budget.is_short);
         let load = &|key: &[u8]| frozen?.moment.get(key);
         let index = &|documents: Documents<'_>, work: &mut Work| {
             let frozen = frozen.ok_or(Failure::Undecided)?;
@@ -67,16 +69,17 @@ impl ShardView {
             frozen.map(|frozen| Documents { definition: &frozen.indexer.definition, load, cutoff: stamp.cutoff });
         let mut work = Work::new(budget.work.left().min(if is_short { SHORT_WORK } else { SEARCH_WORK }));
         work.scratch = budget.work.scratch;
-        let reply =
-            Shard { definitions: &self.definitions, documents, index, scan: None, stamp, most_bytes: budget.left() }
-                .answer(ask.call, wants, &mut work);
+        let bytes = ReplyBytes { room: budget.room(), most: budget.left() };
+        let reply = Shard { definitions: &self.definitions, documents, index, scan: None, stamp, reply: bytes }
+            .answer(ask.call, wants, &mut work);
         // Most long searches say so before their work.
         budget.spend(if reply.is_ok() { work.used() } else { work.used() / 4 });
         if frozen.is_some_and(|frozen| frozen.moment.is_lost()) {
             return Ok(Reply::Nil);
         }
-        budget.take(reply.as_ref().map_err(|error| *error)?.size())?;
+        let (reply, omitted_bytes) = reply?;
+        budget.take(reply.size() + omitted_bytes)?;
         self.is_answered.fetch_or(is_last && budget.used() <= budget.room(), Relaxed);
-        reply
+        Ok(reply)
     }
 }

@@ -1,7 +1,7 @@
 //! The options of FT.SEARCH and FT.AGGREGATE. They need no definition, so the client's node reads them, too.
 
 use super::arguments::{Arguments, Keyword, bad, error, shown, unsupported};
-use super::stages::{self, SortKey, Stage};
+use super::stages::{self, Grouping, SortKey, Stage};
 use crate::operation::failure::Done;
 use crate::operation::search_index::Style;
 use crate::search::limits::{MAX_FIELDS, MAX_RESULTS, MAX_STAGES};
@@ -61,7 +61,26 @@ pub(crate) struct Request<'a> {
     pub(crate) stages: Vec<Stage>,
 }
 
+/// What the shards do of a request's steps, in this order, and what is left for the client's node.
+pub(crate) struct Division<'a> {
+    /// Only APPLY and FILTER.
+    pub(crate) early: &'a [Stage],
+    /// It sorts the results of those. It is empty if [`Request::order`] is not.
+    pub(crate) order: &'a [SortKey],
+    /// The positions of the wanted rows.
+    pub(crate) page: std::ops::Range<usize>,
+    pub(crate) grouping: Option<&'a Grouping>,
+    pub(crate) late: &'a [Stage],
+}
+
 impl<'a> Request<'a> {
+    /// About the memory that [`Request::parse`] takes.
+    pub(crate) fn parsed_bytes(words: &[&[u8]]) -> usize {
+        let has_expression = |word: &[u8]| word.eq_ignore_ascii_case(b"APPLY") || word.eq_ignore_ascii_case(b"FILTER");
+        let expressions = words.windows(2).filter(|pair| has_expression(pair[0])).map(|pair| pair[1].len());
+        48 * words.len() + 24 * expressions.sum::<usize>()
+    }
+
     pub(crate) fn parse(words: &'a [&'a [u8]], style: Style) -> Done<Request<'a>> {
         let mut args = Arguments(words);
         let (verb, _index) = (Verb::of(args.next().unwrap_or_default())?, args.next());
@@ -73,6 +92,23 @@ impl<'a> Request<'a> {
             _ => {}
         }
         Ok(request)
+    }
+
+    /// Before cluster version 18, the shards take no steps.
+    pub(crate) fn division(&self, shards_take_steps: bool) -> Division<'_> {
+        let mut division =
+            Division { early: &[], order: &[], page: self.rows.clone(), grouping: None, late: &self.stages };
+        if shards_take_steps && self.order.is_empty() && self.rows == (0..usize::MAX) {
+            let is_early = |stage: &&Stage| matches!(stage, Stage::Apply(..) | Stage::Filter(_));
+            (division.early, division.late) = self.stages.split_at(self.stages.iter().take_while(is_early).count());
+            if let [Stage::Arrange(order, Some(page)), late @ ..] = division.late {
+                (division.order, division.page, division.late) = (order, page.clone(), late);
+            }
+        }
+        if let ([Stage::Group(grouping), late @ ..], true) = (division.late, shards_take_steps) {
+            (division.grouping, division.late) = (Some(grouping), late);
+        }
+        division
     }
 
     pub(crate) fn has_content(&self) -> bool {

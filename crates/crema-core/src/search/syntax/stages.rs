@@ -9,9 +9,14 @@ use std::ops::Range;
 pub(crate) enum Stage {
     Apply(Expression, Bytes),
     Filter(Expression),
-    Group(Vec<Bytes>, Vec<Reducer>),
+    Group(Grouping),
     /// SORTBY and LIMIT. As in Redis, all between two groupings are one step.
     Arrange(Vec<SortKey>, Option<Range<usize>>),
+}
+
+pub(crate) struct Grouping {
+    pub(crate) keys: Vec<Bytes>,
+    pub(crate) reducers: Vec<Reducer>,
 }
 
 #[derive(Clone)]
@@ -61,7 +66,7 @@ pub(super) fn read(option: &str, args: &mut Arguments<'_>, stages: &mut Vec<Stag
         "GROUPBY" => {
             let keys = args.list(option)?.0.iter().map(|key| Bytes::copy_from_slice(property(key))).collect();
             let reducers = std::iter::from_fn(|| args.take("REDUCE").then(|| Reducer::parse(args)));
-            stages.push(Stage::Group(keys, reducers.collect::<Done<_>>()?));
+            stages.push(Stage::Group(Grouping { keys, reducers: reducers.collect::<Done<_>>()? }));
         }
         "SORTBY" => {
             let mut list = args.list(option)?;
@@ -96,7 +101,9 @@ impl Stage {
         match self {
             Stage::Apply(expression, _) | Stage::Filter(expression) => expression.inputs(),
             Stage::Arrange(keys, _) => keys.iter().map(|key| &key.name).collect(),
-            Stage::Group(keys, reducers) => keys.iter().chain(reducers.iter().flat_map(Reducer::inputs)).collect(),
+            Stage::Group(Grouping { keys, reducers }) => {
+                keys.iter().chain(reducers.iter().flat_map(Reducer::inputs)).collect()
+            }
         }
     }
 }

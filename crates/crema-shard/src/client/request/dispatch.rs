@@ -456,9 +456,9 @@ impl Dispatcher {
                 self.close(&part);
             }
             Target::Index => {
-                let has_one_shard =
-                    Rounds::call(&part.request.ops).is_some_and(|call| self.map.within(slots_of(call.db)).len() == 1);
-                let rounds = Rounds::new(part.request.ops.clone(), (self.process, part.number), has_one_shard);
+                let shards = Rounds::call(&part.request.ops).map_or(0, |call| self.map.within(slots_of(call.db)).len());
+                let rounds =
+                    Rounds::new(part.request.ops.clone(), (self.process, part.number), shards, self.cluster_version);
                 self.begin(&part, Whole::new(Kind::Index(Box::new(rounds)), 0));
                 self.close(&part);
             }
