@@ -2,6 +2,7 @@
 
 use crate::findings::{Findings, Table, bold_if};
 use crate::stats::megabytes;
+use crema_tests::process::documents::Field;
 use crema_tests::process::flood::{Flood, Form, full_cache_of};
 use crema_tests::process::resident::peak;
 use crema_tests::process::{Cluster, Failure, Keeps, Result};
@@ -26,7 +27,7 @@ pub(crate) struct Args {
 }
 
 /// The large ones are near the limit of a command.
-fn floods(max_memory: usize, nodes: usize) -> [(&'static str, Flood); 14] {
+fn floods(max_memory: usize, nodes: usize) -> [(&'static str, Flood); 19] {
     let large = max_memory / 7;
     [
         ("50 clients, 1,000 `SET`s of 1 KB", Form::Set, 50, 1_000, 1_000),
@@ -43,6 +44,11 @@ fn floods(max_memory: usize, nodes: usize) -> [(&'static str, Flood); 14] {
         ("Such scripts beside `SET`s", Form::Mixed, nodes, 1, max_memory / 10),
         ("A script that writes in a loop", Form::Loop, 1, max_memory / 10_000, 1_000),
         ("`ZUNIONSTORE`", Form::Union, 1, max_memory / 1_000, 20),
+        ("An index, and texts of 150 words", Form::Documents(Field::Text), 1, 2_000, 1_200),
+        ("An index, and documents with 200 tags", Form::Documents(Field::Tags), nodes, 500, 1_600),
+        ("An index, and a large text", Form::Documents(Field::Text), 1, 1, max_memory / 13),
+        ("An index, and a large query", Form::Query, 1, 1, max_memory / 66),
+        ("An index, and lost searches beside writes", Form::LostSearches, 16, 50, 1_200),
     ]
     .map(|(name, form, clients, values, bytes)| (name, Flood { form, clients, values, bytes }))
 }

@@ -1,4 +1,4 @@
-//! Nodes at their limit over time, with mass expiry, subscribers, backups and kills.
+//! Nodes at their limit over time, with mass expiry, subscribers, searches, backups and kills.
 //!
 //! Value sizes change with each cycle: the worst case for an allocator. The run fails if a node exceeds its memory, if a
 //! write gets `OOM`, if a running node ends a connection, or if a full node has too little data.
@@ -109,6 +109,8 @@ struct Shared {
     next_key: AtomicU64,
     answered: AtomicU64,
     delivered: AtomicU64,
+    /// Those with a result.
+    searches: AtomicU64,
     /// Messages that did not follow the one before.
     gaps: AtomicU64,
     /// Saved, and failed.
@@ -173,11 +175,12 @@ pub(crate) fn run(args: &Args) -> Result<()> {
         std::thread::spawn(move || client(&shared, &addrs, number, pipeline, pace))
     });
     let mut clients: Vec<JoinHandle<()>> = clients.collect();
-    for number in 0..args.subscribers + 2 {
+    for number in 0..args.subscribers + 3 {
         let (shared, addrs) = (soak.shared.clone(), addrs.clone());
         clients.push(std::thread::spawn(move || match number {
             0 => beside::publish(&shared, &addrs),
             1 => beside::back_up(&shared, &addrs),
+            2 => beside::search(&shared, &addrs),
             _ => beside::subscribe(&shared, &addrs, number),
         }));
     }
@@ -217,6 +220,7 @@ impl Soak {
             next_key: AtomicU64::new(0),
             answered: AtomicU64::new(0),
             delivered: AtomicU64::new(0),
+            searches: AtomicU64::new(0),
             gaps: AtomicU64::new(0),
             backups: Default::default(),
             kill_steps: Default::default(),
@@ -370,6 +374,7 @@ impl Soak {
         let [delivered, saved, failed, broken, disconnected] =
             [delivered, saved, failed, broken, disconnected].map(|count| thousands(count.load(Relaxed) as f64));
         println!("{delivered} messages for {} subscribers; {saved} backups, {failed} failed", args.subscribers);
+        println!("{} searches", thousands(self.shared.searches.load(Relaxed) as f64));
         println!("connections: {broken} ended with their node, {disconnected} while it ran");
         for (text, count) in self.shared.errors.lock().expect("no panic while held").iter() {
             println!("error replies: {count} × {text}");
@@ -388,7 +393,7 @@ impl Soak {
         }
         let has_little_data = self.data.iter().any(|data| median(data.iter().copied()) < LEAST_DATA_PERCENT);
         let faults = [
-            (self.shared.out_of_memory.load(Relaxed) > 0, "writes got OOM".to_owned()),
+            (self.shared.out_of_memory.load(Relaxed) > 0, "commands got OOM".to_owned()),
             (self.shared.disconnected.load(Relaxed) > 0, "running nodes have lost connections".to_owned()),
             (
                 self.shared.backups[0].load(Relaxed) < self.shared.backups[1].load(Relaxed),
@@ -396,6 +401,7 @@ impl Soak {
             ),
             (self.data.iter().all(Vec::is_empty), "no node became full".to_owned()),
             (self.shared.gaps.load(Relaxed) > 0, "subscribers have missed messages".to_owned()),
+            (self.shared.searches.load(Relaxed) == 0, "no search had a result".to_owned()),
             (has_little_data, format!("less than {LEAST_DATA_PERCENT} % of a full node was data")),
         ];
         let faults = Vec::from_iter(faults.into_iter().filter_map(|(holds, what)| holds.then_some(what)));

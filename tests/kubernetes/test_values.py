@@ -56,6 +56,12 @@ def test_two_runs_render_the_same():
     assert render(values) == render(values)
 
 
+@pytest.mark.parametrize(("seconds", "wait"), [(60, "0"), (300, "240000"), (3600, None)])
+def test_the_wait_for_indexes_ends_before_the_pod_is_killed(seconds, wait):
+    found = variables(render({"terminationGracePeriodSeconds": seconds})["StatefulSet/crema"])
+    assert found.get("CREMA_STOP_INDEX_WAIT_MS") == wait
+
+
 def test_openshift_chooses_the_ids():
     assert "10001" not in json.dumps(render({}, "--api-versions=security.openshift.io/v1"))
 

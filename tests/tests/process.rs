@@ -70,6 +70,8 @@ mod remote;
 mod restores;
 #[path = "process/search.rs"]
 mod search;
+#[path = "process/search_load.rs"]
+mod search_load;
 #[path = "process/settings.rs"]
 mod settings;
 #[path = "process/sizes.rs"]

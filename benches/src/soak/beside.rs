@@ -1,7 +1,8 @@
-//! What runs beside the writers: subscribers, a publisher and backups.
+//! What runs beside the writers: subscribers, a publisher, backups and searches.
 
 use super::{REPLY_TIMEOUT, Shared, connected};
 use crate::load::Random;
+use crema_tests::process::documents::{self, Field};
 use crema_tests::process::resp::{Client, Value};
 use std::io;
 use std::net::SocketAddr;
@@ -15,6 +16,11 @@ const MESSAGE_BYTES: (u32, u32) = (64, 5_000);
 const BURST_PERIOD: Duration = Duration::from_secs(1);
 /// No divisor of a cycle, so backups meet each phase.
 const BACKUP_PERIOD_SECONDS: u64 = 47;
+/// So many documents of so many words are written in turn, in bursts. Eviction takes some of them.
+const DOCUMENTS: u64 = 10_000;
+const WORDS: usize = 150;
+const DOCUMENTS_AT_ONCE: u64 = 50;
+const SEARCH_PERIOD: Duration = Duration::from_millis(250);
 
 pub(super) fn subscribe(shared: &Shared, addrs: &[SocketAddr], number: u32) {
     connected(shared, addrs, number, |client| {
@@ -63,6 +69,33 @@ pub(super) fn publish(shared: &Shared, addrs: &[SocketAddr]) {
             }
             std::thread::sleep(BURST_PERIOD);
         }
+    });
+}
+
+/// Writes documents, and searches them. Further searches lose their connections before their replies.
+pub(super) fn search(shared: &Shared, addrs: &[SocketAddr]) {
+    let mut written = 0;
+    connected(shared, addrs, 0, |client| {
+        client.call(documents::CREATE)?;
+        for (search, addr) in documents::SEARCHES.iter().cycle().zip(addrs.iter().cycle()) {
+            let mut bytes = Vec::new();
+            for _ in 0..DOCUMENTS_AT_ONCE {
+                Field::Text.encode(written % DOCUMENTS, (written, WORDS), &mut bytes);
+                written += 1;
+            }
+            client.send(&bytes)?;
+            // Its node may be down.
+            let _ = Client::connect(*addr, REPLY_TIMEOUT).and_then(documents::abandon_searches);
+            (0..DOCUMENTS_AT_ONCE).try_for_each(|_| client.read().map(|reply| shared.count(reply)))?;
+            let reply = client.call(search)?;
+            shared.searches.fetch_add(matches!(reply, Value::Array(_)).into(), Relaxed);
+            shared.count(reply);
+            if shared.end.load(Relaxed) {
+                break;
+            }
+            std::thread::sleep(SEARCH_PERIOD);
+        }
+        Ok(())
     });
 }
 

@@ -449,8 +449,7 @@ impl StateMachine {
         self.extras.restart();
         self.table.versions.begin_at(applied);
         // Their versions belong to the old log.
-        self.indexes = Indexes::default();
-        self.indexes.follow(&mut self.table, self.extras.catalog.indexes());
+        self.indexes = Indexes::new(&mut self.table, self.extras.catalog.indexes(), &[]);
         let published = Arc::new(Published::new(self.table.table().clone(), self.time().cutoff()));
         StateMachine {
             epoch,
@@ -638,7 +637,7 @@ impl Restore {
             neighbour: None,
         };
         machine.note_memory();
-        machine.indexes.follow(&mut machine.table, machine.extras.catalog.indexes());
+        machine.indexes = Indexes::new(&mut machine.table, machine.extras.catalog.indexes(), &[]);
         if machine.digest() != head.digest {
             return Err(CorruptSnapshot { chunk: next, reason: "the state has another digest" });
         }

@@ -237,6 +237,10 @@ macro_rules! settings { ($define:ident) => { $define! {
     stop_grace_ms: u64 = 10000 { REQUESTS, env = "CREMA_STOP_GRACE_MS", flag = "MS", between(0, 600_000) }
         => stop_grace: Duration = Duration::from_millis(stop_grace_ms);
 
+    /// Maximum milliseconds that `crema probe stop --wait` waits for other nodes to build their indexes.
+    stop_index_wait_ms: u64 = 600000 { REQUESTS, env = "CREMA_STOP_INDEX_WAIT_MS", flag = "MS", between(0, 86_400_000) }
+        => stop_index_wait: Duration = Duration::from_millis(stop_index_wait_ms);
+
     /// How many other voters each shard keeps during planned stops: 0 or 1. With 0, the last running node takes writes
     /// alone, and has their only copy. The default is 1 with data_dir and three or more replicas, and otherwise 0.
     /// Use the same value on all nodes. CONFIG SET min-replicas-to-write overrides it.

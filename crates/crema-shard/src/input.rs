@@ -89,6 +89,8 @@ pub enum Input {
     ChangeVoters(VoterRequest),
     /// Transfer all leaderships away before a planned stop. [`crate::Note::Drained`] reports the end.
     Drain,
+    /// The time of the drain runs out. Leaderships now also go to replicas that cannot search yet.
+    HurryDrain,
     /// Transfer a shard's leadership if the other replica has caught up. Placement may move it back. Only the simulator
     /// uses it.
     TransferLeader {

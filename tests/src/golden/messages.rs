@@ -349,6 +349,8 @@ pub(super) fn controls() -> impl IntoIterator<Item = (&'static str, Control)> {
         Control::BacksUp { 0: true },
         Control::Interest { 0: InterestStep::List(crema_core::MonoTime(5_000), vec![7, 300]) },
         Control::LagsBehindMessages {},
+        Control::IndexesLag { 0: vec![SHARD] },
+        Control::OpenSearches { process: 7, listed_until: 300, numbers: vec![5, 200] },
         Control::TableFork { 0: fork },
         Control::DiskRoom { 0: crema_shard::DiskRoom::Reserve },
     ]

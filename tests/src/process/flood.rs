@@ -1,5 +1,6 @@
 //! Clients that send a full cache more than its memory for clients can hold, and read all their replies.
 
+use super::documents::{self, Field, WORD_BYTES};
 use super::ports::Use;
 use super::resp::{Client, Value, encode};
 use super::{Cluster, Context, Failure, Keeps, Result};
@@ -30,6 +31,12 @@ pub enum Form {
     Loop,
     /// `ZUNIONSTORE` of a sorted set whose members are the values.
     Union,
+    /// A pipeline of hashes with an index.
+    Documents(Field),
+    /// Every fourth client writes texts again and again. The others search, and lose their connections.
+    LostSearches,
+    /// One search whose query is the value. It may fail at its bound.
+    Query,
 }
 
 /// A load.
@@ -64,7 +71,7 @@ pub fn full_cache_of(keeps: Keeps, nodes: u64, max_memory_mb: usize, bytes: usiz
 }
 
 impl Flood {
-    /// Moves at least `total` bytes; `Union` and `Mset` run twice instead. Fails after an error reply or a lost connection.
+    /// Moves at least `total` bytes; `Union`, `Mset` and `Query` run twice instead. Fails after an error reply or a lost connection.
     pub fn run(self, cluster: &Cluster, prefix: &str, total: usize) -> Result<()> {
         let (value, nodes) = (&vec![b'v'; self.bytes], cluster.running().len() as u64);
         let connect = |i| Client::connect(cluster.addr(i as u64 % nodes + 1, Use::Redis), REPLY).context("connecting");
@@ -76,8 +83,11 @@ impl Flood {
             let members = (first..self.values.min(first + 1_000)).map(|i| format!(" {i} {i:00$}", self.bytes));
             clients[0].call(&format!("ZADD scores{}", String::from_iter(members))).context("storing the members")?;
         }
+        if matches!(self.form, Form::Documents(_) | Form::LostSearches | Form::Query) {
+            clients[0].call(documents::CREATE).context("creating the index")?;
+        }
         let rounds = match self.form {
-            Form::Union | Form::Mset => 2,
+            Form::Union | Form::Mset | Form::Query => 2,
             _ => total.div_ceil(self.clients * self.values * self.bytes),
         };
         std::thread::scope(|scope| {
@@ -85,7 +95,19 @@ impl Flood {
                 let flood =
                     if self.form == Form::Mixed && i % 2 == 1 { Flood { form: Form::Eval, ..self } } else { self };
                 scope.spawn(move || {
-                    (0..rounds).try_for_each(|n| flood.round(&mut client, &format!("{prefix}:{i}:{n}"), value))
+                    let (words, numbers) = (self.bytes / WORD_BYTES, |round| {
+                        let first = ((round * self.clients + i) * self.values) as u64;
+                        first..first + self.values as u64
+                    });
+                    (0..rounds).try_for_each(|n| match self.form {
+                        Form::Documents(field) => field.write(&mut client, numbers(n), (0, words)),
+                        Form::LostSearches if i % 4 == 0 => {
+                            Field::Text.write(&mut client, numbers(n % rounds.div_ceil(2)), (n as u64, words))
+                        }
+                        Form::LostSearches => searched(documents::abandon_searches(connect(i)?)),
+                        Form::Query => searched(client.words(&["FT.SEARCH", "docs", &documents::words(0, words, '|')])),
+                        _ => flood.round(&mut client, &format!("{prefix}:{i}:{n}"), value),
+                    })
                 })
             };
             let threads = Vec::from_iter(clients.into_iter().enumerate().map(start));
@@ -108,6 +130,7 @@ impl Flood {
             Form::Eval => keys.iter().map(|key| vec![b"EVAL", SCRIPT, b"1", key, value]).collect(),
             Form::Loop => vec![vec![b"EVAL", LOOP, b"1", prefix.as_bytes(), value, count.as_bytes()]],
             Form::Union => vec![vec![b"ZUNIONSTORE", b"{scores}:all", b"1", b"scores"]],
+            Form::Documents(_) | Form::LostSearches | Form::Query => unreachable!("they have rounds of their own"),
         };
         let mut bytes = Vec::new();
         commands.iter().for_each(|command| encode(command, &mut bytes));
@@ -121,5 +144,12 @@ impl Flood {
             }
             _ => Ok(()),
         })
+    }
+}
+
+fn searched(reply: std::io::Result<Value>) -> Result<()> {
+    match reply.context("searching")? {
+        Value::Error(text) if !documents::is_at_bound(&text) => Err(Failure::new(text)),
+        _ => Ok(()),
     }
 }

@@ -9,6 +9,7 @@ pub mod binary;
 pub mod bucket;
 pub mod child;
 pub mod cluster;
+pub mod documents;
 pub mod expectations;
 pub mod flood;
 pub mod greedy;

@@ -7,7 +7,7 @@ use bytes::{Bytes, BytesMut};
 use crema_core::command::{Caller, Format, OwnedArgs, Parsed, parse};
 use crema_core::job::{JobRequest, OnlyOwnShard, Reserve, WithoutScripts};
 use crema_core::operation::search_index::IndexCall;
-use crema_core::search::{Next, Rounds, oracle, unite};
+use crema_core::search::{Kept, Next, Rounds, Upkeep, oracle, unite};
 use crema_core::*;
 
 /// See the module documentation.
@@ -44,6 +44,12 @@ fn with_session(mut machine: StateMachine, now: LogTime) -> (StateMachine, Sessi
     apply(&mut machine, &encode_open_session(now, Incarnation(1)));
     let session = SessionId(machine.applied().0);
     (machine, SessionTag { session, seq: Seq(session.0), low: Seq(0) })
+}
+
+/// Returns whether any was due.
+fn upkeep(machine: &StateMachine, builds: bool) -> bool {
+    let due = machine.indexes.begin_upkeeps(machine.table(), builds).collect();
+    Upkeep::run_all(due).into_iter().map(Kept::settle).count() > 0
 }
 
 fn resp(reply: &Reply) -> Bytes {
@@ -109,13 +115,8 @@ impl Shards {
     /// Does what the workers of a node do, until nothing is left. Returns the bytes of the indexes.
     pub fn settle(&mut self) -> u64 {
         for (machine, _) in &mut self.all {
-            while let Some(upkeep) = [true, false]
-                .into_iter()
-                .find_map(|builds| machine.indexes.begin_upkeeps(machine.table(), builds).next())
-            {
-                upkeep.run().settle();
-            }
-            machine.indexes.tick(&mut Vec::new());
+            while upkeep(machine, true) | upkeep(machine, false) {}
+            machine.indexes.tick(true, &mut Vec::new());
             machine.take_garbage();
         }
         self.all.iter().map(|(machine, _)| machine.indexes.bytes()).sum()
@@ -140,7 +141,7 @@ impl Shards {
 
     fn search(&mut self, call: IndexCall<'_>) -> Reply {
         for (machine, _) in &self.all {
-            machine.indexes.begin_upkeeps(machine.table(), true).for_each(|build| _ = build.run().settle());
+            while upkeep(machine, true) {}
         }
         let number = self.all[0].0.applied().0;
         let shards = self.assumed_shards.unwrap_or(self.all.len());

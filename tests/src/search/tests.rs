@@ -175,7 +175,7 @@ fn an_index_equals_the_oracle_through_writes_expiry_transactions_splits_and_merg
                 lines.iter().for_each(|line| _ = shards.run(&words(line)));
             }
             // Each upkeep has begun before these writes.
-            upkeeps.drain(..).for_each(|upkeep: search::Upkeep| _ = upkeep.run().settle());
+            Upkeep::run_all(std::mem::take(&mut upkeeps)).into_iter().for_each(|kept| _ = kept.settle());
             match rng.below(12) {
                 0 => shards.split(Slot(rng.below(SLOT_COUNT.into()) as u16)),
                 1 | 2 if shards.all.len() > 1 => shards.merge(1 + rng.below(shards.all.len() as u64 - 1) as usize),
@@ -205,11 +205,11 @@ fn long_searches_keep_their_moments_whichever_ends_first() {
     shards.run(&words("ft.create i schema n numeric"));
     let machine = &shards.all[0].0;
     let early = machine.long_read(&ops, (shards.now, LogVersion::NEWEST)).unwrap();
-    let built = machine.indexes.begin_upkeeps(machine.table(), true).next().unwrap().run();
+    let built = Upkeep::run_all(machine.indexes.begin_upkeeps(machine.table(), true).collect()).remove(0);
     shards.run(&words("hset d3 n 100"));
-    assert!(early.awaits_build());
+    assert!(early.awaits_build(true));
     built.settle();
-    assert!(!early.awaits_build());
+    assert!(!early.awaits_build(true));
     assert_eq!(early.run(usize::MAX, usize::MAX), ReadResult::Reply(Reply::Nil));
     let (rng, mut open) = (&mut Rng::new(1), Vec::new());
     for step in 0..99 {
@@ -238,6 +238,7 @@ fn sketches_find_neighbours_far_from_the_origin_and_the_memory_returns() {
     let mut near =
         |i: usize| Vec::from_iter(centres[i % 50].into_iter().flat_map(|x| ((x + rng.below(60)) as f32).to_le_bytes()));
     shards.run(&words("ft.create i schema v vector hnsw 6 type float32 dim 256 distance_metric l2"));
+    let empty = shards.settle();
     (0..6_500).for_each(|i| _ = shards.run(&[b"hset", i.to_string().as_bytes(), b"v", &near(i)]));
     let bytes = shards.settle();
     assert!((6_500 * 288..6_500 * 420).contains(&bytes), "{bytes}");
@@ -247,7 +248,78 @@ fn sketches_find_neighbours_far_from_the_origin_and_the_memory_returns() {
         assert_eq!(shards.run(&search), shards.scan(&search));
     }
     (0..6_500).for_each(|i| _ = shards.run(&words(&format!("del {i}"))));
-    assert_eq!(shards.settle(), 0);
+    assert_eq!(shards.settle(), empty);
+}
+
+#[test]
+fn neighbours_are_found_in_two_tight_clusters() {
+    if !crate::cases::is_full() {
+        return;
+    }
+    let (rng, mut shards, mut right) = (&mut Rng::new(1), Shards::default(), 0);
+    let centres = [(); 2].map(|()| [(); 256].map(|()| rng.below(2_000) as f32 - 1_000.0));
+    let mut near =
+        |i: usize| Vec::from_iter(centres[i % 2].into_iter().flat_map(|x| (x + rng.below(200) as f32).to_le_bytes()));
+    (0..20_000).for_each(|i| _ = shards.run(&[b"hset", i.to_string().as_bytes(), b"v", &near(i)]));
+    shards.run(&words("ft.create i schema v vector hnsw 6 type float32 dim 256 distance_metric cosine"));
+    shards.settle();
+    for i in 0..10 {
+        let probe = near(i);
+        let search = [&words("ft.search i *=>[KNN\t10\t@v\t$v] nocontent params 2 v")[..], &[&probe[..]]].concat();
+        let (found, nearest) = (text(&shards.run(&search)), text(&shards.scan(&search)));
+        right += nearest.split(' ').skip(1).filter(|key| found.split(' ').skip(1).any(|other| other == *key)).count();
+    }
+    assert!(right >= 95, "{right} of 100");
+}
+
+#[test]
+fn the_oldest_search_fails_when_old_values_exceed_their_limit() {
+    let (mut shards, search) = (Shards::default(), OwnedArgs::new(words("ft.search i *")));
+    let Parsed::Index(call) = shards.parse(&search) else { unreachable!() };
+    shards.run(&words("ft.create i schema n numeric"));
+    let reads = [0, 1, 2].map(|n| {
+        let mut rounds = Rounds::new(Rounds::request(call), (1, n), 1, shards.version);
+        let Next::Ask(ops, _) = rounds.take(Vec::new()) else { unreachable!() };
+        (0..9).for_each(|key| _ = shards.run(&words(&format!("hset d{key} n {n} text {n:01000}"))));
+        shards.settle();
+        let read = shards.all[0].0.long_read(&ops, (shards.now, LogVersion::NEWEST)).unwrap();
+        (rounds, read, text(&shards.scan(&words("ft.search i *"))))
+    });
+    let indexes = &shards.all[0].0.indexes;
+    assert!(indexes.old_bytes() > 18_000);
+    indexes.limit_old_bytes(indexes.old_bytes() - 1, &mut Vec::new());
+    for (n, (mut rounds, read, expected)) in reads.into_iter().enumerate() {
+        let ReadResult::Reply(part) = read.run(usize::MAX, usize::MAX) else { panic!("no reply") };
+        let reply = text(&resp(&match rounds.take(vec![part]) {
+            Next::Done(Reply::Array(parts)) => unite(call, &parts),
+            Next::Done(error) => error,
+            _ => panic!("one round is enough"),
+        }));
+        assert!(if n == 0 { reply.starts_with("TRYAGAIN") } else { reply == expected }, "{n}: {reply}");
+    }
+    shards.settle();
+    assert_eq!(shards.all[0].0.indexes.old_bytes(), 0);
+}
+
+#[test]
+fn a_build_goes_in_steps_for_all_indexes_and_a_key_reaches_only_those_of_its_prefixes() {
+    let mut shards = Shards::default();
+    (0..3_000).for_each(|key| _ = shards.run(&words(&format!("hset t{}:{key} n 1", key % 300))));
+    (0..300).for_each(|n| _ = shards.run(&words(&format!("ft.create i{n} prefix 2 t{n}: t{n}:{n} schema n numeric"))));
+    shards.run(&words("ft.create ones prefix 1 t1 schema n numeric"));
+    let machine = &shards.all[0].0;
+    machine.indexes.set_sizes(search::Sizes { batch_bytes: 100_000, ..Default::default() });
+    let mut progress = Vec::from_iter(
+        std::iter::from_fn(|| upkeep(machine, true).then(|| machine.indexes.build_progress())).flatten(),
+    );
+    progress.dedup();
+    assert!(progress.is_sorted() && (3..12).contains(&progress.len()), "{progress:?}");
+    shards.run(&words("hset other n 1"));
+    assert_eq!(shards.all[0].0.indexes.waiting_bytes(), 0);
+    shards.run(&words("hset t10:new n 1"));
+    for (index, count) in [("i1", "10"), ("i10", "11"), ("i100", "10"), ("ones", "1111")] {
+        assert_eq!(text(&shards.run(&words(&format!("ft.search {index} * limit 0 0")))), count, "{index}");
+    }
 }
 
 #[test]

@@ -261,7 +261,9 @@ pub const HUNTS: [Hunt; 80] = [
 ];
 
 /// Random faults seldom meet these. A scenario or a schedule finds each.
-pub const IN_SCENARIOS: [Mutant; 83] = [
+pub const IN_SCENARIOS: [Mutant; 85] = [
+    Mutant::WritesOutrunIndexers,
+    Mutant::LeaderCannotSearch,
     Mutant::ReadBeforeUnknownPop,
     Mutant::MergeForgetsFences,
     Mutant::ScriptBeforeUnknownWrite,

@@ -330,13 +330,17 @@ pub enum Mutant {
     ReadBeforeUnknownPop,
     /// A merge drops the fences of the absorbed shard.
     MergeForgetsFences,
+    /// A leader proposes writes however far its indexers are behind.
+    WritesOutrunIndexers,
+    /// A leader is transferred to a replica that still builds its indexes.
+    LeaderCannotSearch,
     /// The deadline of a request runs while it waits for its turn.
     QueueUsesDeadline,
 }
 
 impl Mutant {
     /// All faults.
-    pub const ALL: [Mutant; 163] = [
+    pub const ALL: [Mutant; 165] = [
         Mutant::AckBeforeApply,
         Mutant::ReusedReadContext,
         Mutant::PersistAfterSend,
@@ -497,6 +501,8 @@ impl Mutant {
         Mutant::FenceIgnored,
         Mutant::ChildForgetsFences,
         Mutant::ScriptBeforeUnknownWrite,
+        Mutant::WritesOutrunIndexers,
+        Mutant::LeaderCannotSearch,
         Mutant::ReadBeforeUnknownPop,
         Mutant::MergeForgetsFences,
         Mutant::QueueUsesDeadline,

@@ -14,7 +14,7 @@ pub(crate) mod part;
 pub mod script_catalog;
 pub mod script_clock;
 pub mod session;
-mod shared_map;
+pub(crate) mod shared_map;
 pub mod splits;
 pub mod trackers;
 pub mod uploads;

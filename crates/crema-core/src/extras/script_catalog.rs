@@ -9,7 +9,7 @@ use crate::syntax::{List, OwnedArgs};
 use crate::wire::{self, take};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::sync::Arc;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -189,7 +189,7 @@ impl Library {
 }
 
 /// By database and name: the arguments of FT.CREATE behind the name.
-pub(crate) type Definitions = BTreeMap<(u8, Bytes), Arc<OwnedArgs>>;
+pub(crate) type Definitions = SharedMap<(u8, Bytes), Arc<OwnedArgs>>;
 
 /// The scripts, libraries and definitions of one shard.
 #[derive(Clone, Debug, Default)]
@@ -227,8 +227,8 @@ impl Catalog {
         let all = Arc::make_mut(&mut self.indexes);
         match definition {
             Some(definition) => all.insert(id, definition),
-            None => all.remove(&id),
-        };
+            None => _ = all.remove(&id),
+        }
     }
 
     /// Removes the definitions of these databases.
@@ -323,7 +323,7 @@ impl Catalog {
                 .for_each(|s| own.add(*s.0, s.1, limits));
         }
         for (id, definition) in other.indexes.iter() {
-            if !self.indexes.contains_key(id) {
+            if self.indexes.get(id).is_none() {
                 self.set_index(id.clone(), Some(definition.clone()));
             }
         }

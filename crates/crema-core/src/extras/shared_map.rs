@@ -8,7 +8,7 @@ use std::sync::Arc;
 const MAX_PART_LEN: usize = 128;
 
 #[derive(Clone, Debug)]
-pub(super) struct SharedMap<K, V> {
+pub(crate) struct SharedMap<K, V> {
     /// Ascending. No part is empty.
     parts: Vec<Arc<BTreeMap<K, V>>>,
 }
@@ -29,14 +29,14 @@ impl<K: Ord + Clone, V: Clone> SharedMap<K, V> {
         self.parts.partition_point(starts_before).saturating_sub(1)
     }
 
-    pub(super) fn get<Q: Ord + ?Sized>(&self, key: &Q) -> Option<&V>
+    pub(crate) fn get<Q: Ord + ?Sized>(&self, key: &Q) -> Option<&V>
     where
         K: Borrow<Q>,
     {
         self.parts.get(self.part_of(key))?.get(key)
     }
 
-    pub(super) fn insert(&mut self, key: K, value: V) {
+    pub(crate) fn insert(&mut self, key: K, value: V) {
         let index = self.part_of(&key);
         if self.parts.is_empty() {
             self.parts.push(Arc::default());
@@ -51,7 +51,7 @@ impl<K: Ord + Clone, V: Clone> SharedMap<K, V> {
         }
     }
 
-    pub(super) fn remove<Q: Ord + ?Sized>(&mut self, key: &Q) -> Option<V>
+    pub(crate) fn remove<Q: Ord + ?Sized>(&mut self, key: &Q) -> Option<V>
     where
         K: Borrow<Q>,
     {
@@ -65,8 +65,34 @@ impl<K: Ord + Clone, V: Clone> SharedMap<K, V> {
     }
 
     /// By their keys.
-    pub(super) fn values(&self) -> impl Iterator<Item = &V> {
-        self.parts.iter().flat_map(|part| part.values())
+    pub(crate) fn values(&self) -> impl Iterator<Item = &V> {
+        self.iter().map(|(_, value)| value)
+    }
+
+    /// Ascending.
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (&K, &V)> {
+        self.parts.iter().flat_map(|part| part.iter())
+    }
+
+    pub(crate) fn keys(&self) -> impl Iterator<Item = &K> {
+        self.iter().map(|(key, _)| key)
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.parts.iter().map(|part| part.len()).sum()
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.parts.is_empty()
+    }
+
+    /// All keys in which the two can differ, some of them twice. After one change of a clone, these are few.
+    pub(crate) fn unshared_keys<'a>(&'a self, other: &'a Self) -> impl Iterator<Item = &'a K> {
+        let is_shared = |(a, b): &(&Arc<BTreeMap<K, V>>, &Arc<BTreeMap<K, V>>)| Arc::ptr_eq(a, b);
+        let start = self.parts.iter().zip(&other.parts).take_while(is_shared).count();
+        let rests = [&self.parts[start..], &other.parts[start..]];
+        let end = rests[0].iter().rev().zip(rests[1].iter().rev()).take_while(is_shared).count();
+        rests.into_iter().flat_map(move |rest| &rest[..rest.len() - end]).flat_map(|part| part.keys())
     }
 }
 

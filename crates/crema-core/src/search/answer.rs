@@ -1,7 +1,7 @@
 //! The answer of one shard to one round, whether from a view or from a write set.
 
 use super::document::Documents;
-use super::index::Index;
+use super::index::{Figures, Index};
 use super::matching::Finder;
 use super::oracle::Scan;
 use super::page::{Pager, ReplyBytes};
@@ -48,6 +48,11 @@ pub(super) fn check_rights(call: IndexCall<'_>, definition: &Definition, work: &
     Ok(())
 }
 
+/// The answer of a shard that ends the search with this error.
+pub(super) fn failed(text: &str) -> Reply {
+    Part::new(Outcome::Failed(format!("-{text}\r\n").into()), Bytes::new()).encode()
+}
+
 /// What a shard has for a search.
 pub(super) struct Shard<'a> {
     pub(super) definitions: &'a Definitions,
@@ -55,6 +60,8 @@ pub(super) struct Shard<'a> {
     pub(super) documents: Option<Documents<'a>>,
     /// Computes the index of these documents. [`Failure::Undecided`] if the shard cannot show their moment.
     pub(super) index: &'a dyn Fn(Documents<'_>, &mut Work) -> Done<Index>,
+    /// For FT.INFO during a build: what the index has so far, and how far that is.
+    pub(super) build: Option<&'a (Figures, f64)>,
     /// If it is there, it finds the rows in place of the index.
     pub(super) scan: Option<Scan>,
     pub(super) stamp: Stamp,
@@ -114,7 +121,10 @@ impl Shard<'_> {
         };
         if request.verb == Verb::Info {
             let source = documents.definition.source.args().from(0).map(Bytes::copy_from_slice).collect();
-            return without_rows(Outcome::Described(source, (self.index)(documents, work)?.figures(documents, work)?));
+            return without_rows(match self.build.filter(|_| step.is_some()) {
+                Some((figures, progress)) => Outcome::Building(source, figures.clone(), *progress),
+                None => Outcome::Described(source, (self.index)(documents, work)?.figures(documents, work)?),
+            });
         }
         let index;
         let finder: &dyn Finder = match &self.scan {

@@ -4,7 +4,7 @@ use super::limits::{DOCUMENT_WORK, MAX_DOCUMENT_BYTES};
 use super::syntax::arguments::{error, number, shown};
 use super::syntax::definition::{Definition, Field, FieldId, Flag, Kind};
 use super::syntax::query::{Class, Probe};
-use super::text::{lower, stem, trimmed, words};
+use super::text::{lower, trimmed, words};
 use super::vector;
 use crate::collection::Collection;
 use crate::operation::collections::{Json, Point, hash_fields, hash_value};
@@ -34,7 +34,8 @@ impl<'a> Documents<'a> {
         let Documents { definition, load, cutoff } = self;
         work.add(LOAD_WORK)?;
         let live = load(key).filter(|stored| !has_expired(stored.expire_at, cutoff.0));
-        let document = live.map(|Stored { items, expire_at }| Document { definition, items, expire_at, cutoff });
+        let document =
+            live.map(|Stored { items, expire_at, bytes }| Document { definition, items, bytes, expire_at, cutoff });
         Ok(document.filter(|one| one.items.next_expiry() == 0 || hash_fields(&one.items, cutoff).next().is_some()))
     }
 }
@@ -49,6 +50,8 @@ pub(crate) fn indexing_work(definition: &Definition, bytes: usize) -> usize {
 pub(crate) struct Document<'a> {
     pub(crate) definition: &'a Definition,
     pub(crate) items: Collection,
+    /// See [`Stored::bytes`].
+    pub(crate) bytes: u32,
     expire_at: u64,
     pub(crate) cutoff: LogTime,
 }
@@ -160,7 +163,17 @@ impl<'d> Content<'d> {
 
     /// Shows a term as often as it occurs.
     pub(crate) fn terms(&self, definition: &Definition, id: FieldId, show: &mut dyn FnMut(Vec<u8>)) {
+        self.values(definition, id, &mut |term, has_stem| {
+            let stem = has_stem.then(|| Class::stem_of(&term)).flatten();
+            [term].into_iter().chain(stem).for_each(&mut *show);
+        });
+    }
+
+    /// The same without stems. It tells for each term whether its stem counts, too.
+    pub(crate) fn values(&self, definition: &Definition, id: FieldId, with_stem: &mut dyn FnMut(Vec<u8>, bool)) {
         let (field, class) = (definition.field(id), Class::Value(id));
+        let is_stemmed = matches!(field.kind, Kind::Text { .. }) && !field.has(Flag::NoStem);
+        let mut show = |term: Vec<u8>| with_stem(term, is_stemmed);
         if self.is_missing && field.has(Flag::IndexMissing) {
             show(Class::Missing(id).term(b""));
         }
@@ -183,14 +196,7 @@ impl<'d> Content<'d> {
             } else if text.is_empty() && field.has(Flag::IndexEmpty) {
                 show(Class::Word.term(b""));
             } else {
-                for word in words(text, &definition.stop_words) {
-                    show(Class::Word.term(&word));
-                    if !field.has(Flag::NoStem)
-                        && let Some(stem) = stem(&word)
-                    {
-                        show(Class::Stem.term(&stem));
-                    }
-                }
+                words(text, &definition.stop_words).for_each(|word| show(Class::Word.term(&word)));
             }
         }
     }

@@ -1,16 +1,13 @@
 //! A *generation* is an index after some changes. The first thread that needs it computes it, and others wait for that.
 
+use super::changes::Changes;
 use super::document::Documents;
-use super::index::{Compaction, Index};
+use super::index::{Compaction, Index, Layout};
 use super::syntax::definition::Definition;
 use crate::operation::work::Work;
 use crate::store::history::Moment;
 use crate::time::LogTime;
-use bytes::Bytes;
-use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
-
-pub(super) type Keys = BTreeSet<Bytes>;
 
 pub(super) struct Generation {
     recipe: Mutex<Option<Recipe>>,
@@ -19,11 +16,11 @@ pub(super) struct Generation {
 }
 
 pub(super) struct Recipe {
-    /// Without one, all keys are new.
-    pub(super) parent: Option<Arc<Generation>>,
+    pub(super) parent: Arc<Generation>,
     pub(super) compactions: Vec<Compaction>,
-    pub(super) keys: Vec<Arc<Keys>>,
+    pub(super) keys: Vec<Arc<Changes>>,
     pub(super) moment: Moment,
+    pub(super) layout: Layout,
 }
 
 impl Generation {
@@ -41,7 +38,7 @@ impl Generation {
 
     /// This can take long.
     pub(super) fn index(&self, definition: &Definition) -> Option<&Index> {
-        let parent = |of: &Generation| of.recipe().as_ref()?.parent.clone();
+        let parent = |of: &Generation| Some(of.recipe().as_ref()?.parent.clone());
         // The oldest first, so that the recursion has one level.
         for earlier in Vec::from_iter(std::iter::successors(parent(self), |last| parent(last))).into_iter().rev() {
             earlier.compute(definition);
@@ -52,14 +49,9 @@ impl Generation {
     fn compute(&self, definition: &Definition) -> Option<&Index> {
         self.index
             .get_or_init(|| {
-                let Recipe { parent, compactions, keys, moment } = self.recipe().take()?;
-                let (mut index, keys) = match parent {
-                    Some(parent) => (
-                        parent.compute(definition)?.clone(),
-                        keys.iter().flat_map(|some| some.iter().cloned()).collect(),
-                    ),
-                    None => (Index::default(), moment.keys()),
-                };
+                let Recipe { parent, compactions, keys, moment, layout } = self.recipe().take()?;
+                let keys = keys.iter().flat_map(|some| some.keys().cloned()).collect();
+                let mut index = parent.compute(definition)?.clone().with_layout(layout);
                 compactions.into_iter().for_each(|compaction| index.take(compaction));
                 let load = &|key: &[u8]| if moment.is_lost() { None } else { moment.get(key) };
                 // Each search drops what has expired at its own time.
@@ -76,7 +68,7 @@ impl Generation {
 impl Drop for Generation {
     fn drop(&mut self) {
         let mut recipe = self.recipe().take();
-        while let Some(parent) = recipe.and_then(|recipe| Arc::into_inner(recipe.parent?)) {
+        while let Some(parent) = recipe.and_then(|recipe| Arc::into_inner(recipe.parent)) {
             recipe = parent.recipe().take();
         }
     }

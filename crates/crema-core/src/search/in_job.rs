@@ -117,7 +117,7 @@ fn create(call: IndexCall<'_>, rest: Arguments<'_>, job: &dyn Job) -> Done<Reply
     if count >= MAX_INDEXES || job.catalog().index_bytes() + bytes > MAX_BYTES_OF_ALL_DEFINITIONS {
         let most = MAX_BYTES_OF_ALL_DEFINITIONS >> 20;
         return Err(error(format!(
-            "A database can have {MAX_INDEXES} indexes, and all definitions {most} MiB: drop an index"
+            "A cluster can have {MAX_INDEXES} indexes, and their definitions {most} MiB: drop an index"
         )));
     }
     match job.has_room_for(&definition) {

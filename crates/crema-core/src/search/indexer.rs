@@ -1,35 +1,38 @@
-//! Keeps one index of one replica current. `apply` only notes the changed keys.
+//! Keeps one index of one replica current. `apply` only notes the changed keys, and a [build](super::build) adds all others.
 //!
 //! ```text
-//!   open keys --a search or an upkeep--> sealed in a generation --its upkeep has ended--> settled
+//!   open or found keys --a search or an upkeep--> sealed in a generation --its upkeep has ended--> settled
 //! ```
-//!
-//! The first upkeep is a *build*. It reads keys while they change, and the next generation corrects those.
 //!
 //! Its state follows only from the inputs of the host, and never from how far a worker is. So a recording replays.
 
-use super::document::indexing_work;
-use super::generation::{Generation, Keys, Recipe};
-use super::index::{Compaction, Index};
+use super::changes::{Change, Changes, Sums};
+use super::generation::{Generation, Recipe};
+use super::index::{Compaction, Figures, Index, Layout};
 use super::syntax::definition::Definition;
+use super::totals::{Share, Totals};
 use crate::collection::Garbage;
+use crate::extras::shared_map::SharedMap;
 use crate::ids::LogIndex;
 use crate::key::KeyRef;
 use crate::operation::work::Work;
 use crate::slot::SlotRange;
 use crate::store::history::{Edited, History, Moment};
-use crate::store::{Access, Table, TableWriter, entry_bytes};
+use crate::store::{Access, Table, TableWriter};
 use bytes::Bytes;
-use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 /// A database, and the name of an index.
 pub(crate) type IndexId = (u8, Bytes);
-pub(crate) type Indexers = Arc<BTreeMap<IndexId, Arc<Indexer>>>;
+pub(crate) type Indexers = Arc<SharedMap<IndexId, Arc<Indexer>>>;
+
+/// An index with fewer bytes says little about the size that further documents will need.
+const TELLING_BYTES: u64 = 64 * 1024;
 
 pub(crate) struct Indexer {
     pub(super) definition: Arc<Definition>,
     pub(super) history: Arc<History>,
+    totals: Arc<Totals>,
     state: Mutex<State>,
 }
 
@@ -39,23 +42,41 @@ impl std::fmt::Debug for Indexer {
     }
 }
 
+/// Whether an indexer knows all keys.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Stage {
+    /// Its index is new on all replicas.
+    Building,
+    /// This replica has started, or has got a snapshot.
+    Rebuilding,
+    Built,
+}
+
 struct State {
-    /// `None` until the first build has ended.
-    settled: Option<Index>,
-    sealed: Vec<Arc<Keys>>,
-    /// It has all changes except `open` and `compactions`.
+    stage: Stage,
+    settled: Index,
+    /// Of `settled`, and of its documents.
+    settled_bytes: (u64, u64),
+    sealed: Vec<Arc<Changes>>,
+    /// Of those that no upkeep has taken.
+    sealed_sums: Sums,
+    /// It has all changes except `open`, `found` and `compactions`.
     last: Arc<Generation>,
-    open: Keys,
+    open: Changes,
+    /// From the build.
+    found: Vec<Arc<Changes>>,
     compactions: Vec<Compaction>,
-    /// The work of all changes so far, and of those that are known to be indexed.
-    work: usize,
-    done_work: usize,
-    settled_bytes: u64,
-    /// A guess for the new documents since.
-    coming_bytes: u64,
+    /// Of the documents, since `settled`.
+    growth: i64,
+    /// The work of all sealed changes so far, and of those that are known to be indexed.
+    work: u64,
+    done_work: u64,
     changed_at: LogIndex,
-    is_due: bool,
+    /// Whether it needs an upkeep, even without a change.
+    is_untidy: bool,
     has_upkeep: bool,
+    /// What `totals` has of it.
+    share: Share,
 }
 
 /// An index and its documents, at one moment.
@@ -65,138 +86,190 @@ pub(super) struct Frozen {
     pub(super) generation: Option<Arc<Generation>>,
     pub(super) moment: Moment,
     pub(super) changed_at: LogIndex,
-    work: usize,
+    work: u64,
 }
 
 impl Indexer {
-    /// After a split or a merge, it goes on from what the `former` ones have of their slots. Otherwise it reads all keys.
+    /// After a split or a merge, it goes on from what the `former` ones have of their slots. Otherwise it needs a build.
     pub(super) fn new(
-        definition: Arc<Definition>,
+        (definition, totals): (Arc<Definition>, Arc<Totals>),
         table: &mut TableWriter,
-        former: &[(&Indexer, SlotRange)],
-    ) -> Indexer {
-        let (mut settled, mut sealed, mut settled_bytes) = ((!former.is_empty()).then(Index::default), Vec::new(), 0);
-        for (indexer, slots) in former {
+        former: Result<Vec<(&Indexer, SlotRange)>, Stage>,
+    ) -> Arc<Indexer> {
+        let (mut settled, mut sealed, mut settled_bytes) = (Index::default(), Vec::new(), (0, 0));
+        for (indexer, slots) in former.iter().flatten() {
             let (mut state, own) = (indexer.state(), slots.intersection(table.table().range()));
-            indexer.seal(&mut state, table.table());
-            settled = settled.zip(state.settled.as_ref()).map(|(mut all, index)| {
-                all.adopt(index, own);
-                all
-            });
+            indexer.seal(&mut state, table.table(), u64::MAX);
+            settled.adopt(&state.settled, own);
             sealed.extend_from_slice(&state.sealed);
-            settled_bytes += state.settled_bytes * own.len() as u64 / slots.len().max(1) as u64;
+            let part = |bytes: u64| bytes * own.len() as u64 / slots.len().max(1) as u64;
+            settled_bytes =
+                (settled_bytes.0 + part(state.settled_bytes.0), settled_bytes.1 + part(state.settled_bytes.1));
         }
-        let (history, parent) =
-            (table.histories.begin(definition.filter.clone()), settled.clone().map(Generation::ready));
-        let moment = if parent.is_some() { history.moment(table.table()) } else { history.present(table.table()) };
-        let last = Generation::new(Recipe { parent, compactions: Vec::new(), keys: sealed.clone(), moment });
+        let (history, mut last) =
+            (table.histories.begin(definition.filter.clone()), Generation::ready(settled.clone()));
+        let is_untidy = !settled.is_empty() || !sealed.is_empty();
+        if is_untidy {
+            let (moment, layout) = (history.moment(table.table()), Layout::new(totals.sizes(), table.table()));
+            last =
+                Generation::new(Recipe { parent: last, compactions: Vec::new(), keys: sealed.clone(), moment, layout });
+        }
         let state = State {
+            stage: former.map_or_else(|stage| stage, |_| Stage::Built),
             settled,
-            sealed,
-            last,
-            open: Keys::new(),
-            compactions: Vec::new(),
-            work: Work::MAX,
-            done_work: 0,
             settled_bytes,
-            coming_bytes: 0,
+            sealed,
+            sealed_sums: Sums::default(),
+            last,
+            open: Changes::default(),
+            found: Vec::new(),
+            compactions: Vec::new(),
+            growth: 0,
+            work: if is_untidy { Work::MAX as u64 } else { 0 },
+            done_work: 0,
             changed_at: table.versions.at,
-            is_due: true,
+            is_untidy,
             has_upkeep: false,
+            share: Share::default(),
         };
-        Indexer { definition, history, state: state.into() }
+        let indexer = Arc::new(Indexer { definition, history, totals, state: state.into() });
+        indexer.change(|_| {});
+        indexer
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn note(&self, Edited { key, had_type, .. }: Edited, table: &TableWriter) {
-        if self.history.is_closed() {
-            return;
-        }
-        let filter = &self.definition.filter;
-        let size = |key| {
-            table
-                .table()
-                .look(key, Access::Peek, |entry| Some(entry_bytes(key, entry.filter(|e| e.value.kind == filter.kind)?)))
-        };
-        let Some(bytes) = KeyRef::new(filter.db, &key).and_then(size).or(had_type.then_some(0)) else { return };
+    /// Keeps the totals of the replica current.
+    fn change<R>(self: &Arc<Self>, change: impl FnOnce(&mut State) -> R) -> R {
         let mut state = self.state();
-        state.work += indexing_work(&self.definition, bytes as usize).min(Work::MAX);
-        state.coming_bytes += if state.open.insert(key) && !had_type { bytes / 2 } else { 0 };
-        (state.changed_at, state.is_due) = (table.versions.at, true);
+        let result = change(&mut state);
+        let share = if self.history.is_closed() { Share::default() } else { state.share(&self.definition) };
+        self.totals.replace(std::mem::replace(&mut state.share, share), share, self);
+        result
     }
 
-    fn seal(&self, state: &mut State, table: &Arc<Table>) {
-        if state.settled.is_some() && !(state.open.is_empty() && state.compactions.is_empty()) {
-            let (keys, compactions) =
-                (vec![Arc::new(std::mem::take(&mut state.open))], std::mem::take(&mut state.compactions));
-            state.sealed.extend_from_slice(&keys);
-            state.last = Generation::new(Recipe {
-                parent: Some(state.last.clone()),
-                compactions,
-                keys,
-                moment: self.history.moment(table),
+    /// Stops its work, and takes it out of the totals.
+    pub(super) fn close(self: &Arc<Self>) {
+        self.history.close();
+        self.change(|_| {});
+    }
+
+    pub(super) fn note(self: &Arc<Self>, Edited { key, old_bytes, .. }: Edited, table: &TableWriter) {
+        let filter = &self.definition.filter;
+        let size = |key| table.table().look(key, Access::Peek, |entry| filter.bytes_of(entry));
+        let new_bytes = KeyRef::new(filter.db, &key).map_or(0, size);
+        if (old_bytes, new_bytes) != (0, 0) && !self.history.is_closed() {
+            self.change(|state| {
+                let before = state.open.sums.growth;
+                state.open.add(key, Change { old_bytes, new_bytes }, &self.definition);
+                (state.growth, state.changed_at) = (state.growth + state.open.sums.growth - before, table.versions.at);
             });
         }
     }
 
+    /// Takes keys from its build.
+    pub(super) fn add_found(self: &Arc<Self>, keys: Changes) {
+        self.change(|state| {
+            state.growth += keys.sums.growth;
+            state.found.push(keys.into());
+        });
+    }
+
+    /// Its build has found all keys.
+    pub(super) fn end_build(self: &Arc<Self>) {
+        self.change(|state| state.stage = Stage::Built);
+    }
+
+    /// Open keys with more than `most_bytes` stay open.
+    fn seal(&self, state: &mut State, table: &Arc<Table>, most_bytes: u64) {
+        if state.open.is_empty() && state.found.is_empty() && state.compactions.is_empty() {
+            return;
+        }
+        let mut keys = std::mem::take(&mut state.found);
+        keys.push(state.open.take(most_bytes, &self.definition).into());
+        for some in &keys {
+            state.sealed_sums += some.sums;
+            state.work += some.sums.work;
+        }
+        state.sealed.extend_from_slice(&keys);
+        let (parent, compactions) = (state.last.clone(), std::mem::take(&mut state.compactions));
+        let (moment, layout) = (self.history.moment(table), Layout::new(self.totals.sizes(), table));
+        state.last = Generation::new(Recipe { parent, compactions, keys, moment, layout });
+    }
+
     pub(super) fn freeze(self: &Arc<Self>, table: &Arc<Table>) -> Frozen {
-        let mut state = self.state();
-        self.seal(&mut state, table);
-        let State { changed_at, work, .. } = *state;
-        let (generation, moment) = match state.settled {
-            Some(_) => (Some(state.last.clone()), self.history.moment(table)),
-            None => (None, self.history.present(table)),
-        };
-        Frozen { indexer: self.clone(), generation, moment, changed_at, work }
+        self.change(|state| {
+            let (generation, moment) = match state.stage {
+                Stage::Built => {
+                    self.seal(state, table, u64::MAX);
+                    (Some(state.last.clone()), self.history.moment_of_search(table))
+                }
+                _ => (None, self.history.present(table)),
+            };
+            Frozen { indexer: self.clone(), generation, moment, changed_at: state.changed_at, work: state.work }
+        })
+    }
+
+    pub(super) fn stage(&self) -> Stage {
+        self.state().stage
     }
 
     pub(super) fn is_building(&self) -> bool {
-        self.state().settled.is_none() && !self.history.is_closed()
+        self.stage() != Stage::Built && !self.history.is_closed()
     }
 
-    /// For a job: an index, and the keys that have changed since. This can take long.
+    /// Of the documents that it has indexed so far.
+    pub(super) fn settled_figures(&self) -> Figures {
+        self.state().settled.sums()
+    }
+
+    /// For a job: an index, and the keys that have changed since. This can take long. `None` during its build.
     pub(super) fn recent(&self) -> Option<(Index, Vec<Bytes>)> {
-        let (last, open) = {
-            let state = self.state();
-            (state.last.clone(), Vec::from_iter(state.open.iter().cloned()))
+        let (last, keys) = {
+            let state = Some(self.state()).filter(|state| state.stage == Stage::Built)?;
+            let unsealed = state.found.iter().map(|keys| &**keys).chain([&state.open]);
+            (state.last.clone(), Vec::from_iter(unsealed.flat_map(Changes::keys).cloned()))
         };
-        Some((last.index(&self.definition).filter(|_| !self.history.is_closed())?.clone(), open))
+        Some((last.index(&self.definition).filter(|_| !self.history.is_closed())?.clone(), keys))
     }
 
-    pub(super) fn bytes(&self) -> u64 {
-        let state = self.state();
-        state.settled_bytes + state.coming_bytes
-    }
-
-    pub(super) fn is_busy(&self) -> bool {
-        let state = self.state();
-        state.is_due && !self.history.is_closed() || state.has_upkeep
-    }
-
-    pub(super) fn begin_upkeep(self: &Arc<Self>, table: &Arc<Table>, is_build: bool) -> Option<Upkeep> {
-        let mut state = Some(self.state()).filter(|state| {
-            state.is_due && !self.history.is_closed() && !state.has_upkeep && state.settled.is_none() == is_build
-        })?;
-        self.seal(&mut state, table);
-        (state.is_due, state.has_upkeep) = (!state.open.is_empty(), true);
-        let (work, coming_bytes) = (if is_build { Work::MAX } else { state.work }, state.coming_bytes);
-        Some(Upkeep {
-            indexer: self.clone(),
-            generation: state.last.clone(),
-            sealed: state.sealed.len(),
-            work,
-            coming_bytes,
+    /// `None` unless it is due, with found keys or without any.
+    pub(super) fn begin_upkeep(self: &Arc<Self>, table: &Arc<Table>, is_build: bool) -> Option<Update> {
+        self.change(|state| {
+            state.share.due.filter(|has_found| *has_found == is_build && !self.history.is_closed())?;
+            self.seal(state, table, self.totals.sizes().batch_bytes);
+            (state.is_untidy, state.has_upkeep) = (false, true);
+            let (generation, sealed, work) = (state.last.clone(), state.sealed.len(), state.work);
+            let growth = std::mem::take(&mut state.sealed_sums).growth;
+            Some(Update { indexer: self.clone(), generation, sealed, work, growth })
         })
+    }
+}
+
+impl State {
+    fn share(&self, definition: &Definition) -> Share {
+        let (index, documents) = self.settled_bytes;
+        let coming =
+            i128::from(self.growth) * i128::from(index + TELLING_BYTES) / i128::from(documents + TELLING_BYTES);
+        let has_work = !self.open.is_empty() || !self.sealed.is_empty() || !self.compactions.is_empty();
+        let is_due = !self.has_upkeep && (has_work || self.is_untidy || !self.found.is_empty());
+        Share {
+            bytes: definition.bytes + index.saturating_add_signed(coming as i64),
+            waiting_bytes: self.open.sums.bytes + self.sealed_sums.bytes,
+            rebuilding: u64::from(self.stage == Stage::Rebuilding),
+            with_found: u64::from(!self.found.is_empty()),
+            busy: u64::from(is_due || self.has_upkeep),
+            due: is_due.then_some(!self.found.is_empty()),
+        }
     }
 }
 
 impl Frozen {
     /// The most work of computing its generation, or of waiting for that.
     pub(super) fn debt(&self) -> usize {
-        self.work.saturating_sub(self.indexer.state().done_work)
+        self.work.saturating_sub(self.indexer.state().done_work) as usize
     }
 
     /// Call this only on the core thread.
@@ -206,47 +279,55 @@ impl Frozen {
     }
 }
 
-/// Brings an index up to date in the background, so that searches rarely have to.
-pub struct Upkeep {
+/// Brings one index up to date.
+pub(super) struct Update {
     indexer: Arc<Indexer>,
     generation: Arc<Generation>,
     sealed: usize,
-    work: usize,
-    coming_bytes: u64,
+    work: u64,
+    growth: i64,
 }
 
-/// The result of an [`Upkeep`].
-pub struct Kept(Upkeep, Option<Index>, Vec<Compaction>);
+/// The result of an [`Update`].
+pub(super) struct Updated {
+    update: Update,
+    /// `None` after a panic, or if the index is gone.
+    index: Option<Index>,
+    compactions: Vec<Compaction>,
+    is_untidy: bool,
+}
 
-impl Upkeep {
-    /// This takes long.
-    pub fn run(self) -> Kept {
+impl Update {
+    /// This takes long. It adds the bytes of its compactions to `compacted`, and makes none beyond one segment.
+    pub(super) fn run(self, compacted: &mut usize) -> Updated {
         let run = || {
             let index = self.generation.index(&self.indexer.definition).cloned();
-            (index.iter().flat_map(Index::compactions).collect(), index)
+            (index.as_ref().map(|index| index.compactions(compacted)).unwrap_or_default(), index)
         };
         // Its worker also has the upkeeps of other indexes.
-        let (compactions, index) = std::panic::catch_unwind(std::panic::AssertUnwindSafe(run)).unwrap_or_default();
-        Kept(self, index, compactions)
+        let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(run));
+        let ((compactions, is_untidy), index) = result.unwrap_or_default();
+        Updated { update: self, index, compactions, is_untidy }
     }
 }
 
-impl Kept {
-    /// Call this on the core thread.
-    pub fn settle(self) -> Garbage {
-        let Kept(upkeep, index, compactions) = self;
+impl Updated {
+    pub(super) fn settle(self) -> Garbage {
+        let Updated { update, index, compactions, is_untidy } = self;
         if index.is_none() {
             // Jobs then answer its searches, each with an index of its own.
-            upkeep.indexer.history.close();
+            update.indexer.history.close();
         }
-        let mut state = upkeep.indexer.state();
-        (state.has_upkeep, state.done_work) = (false, state.done_work.max(upkeep.work));
-        (state.settled_bytes, state.coming_bytes) =
-            (index.as_ref().map_or(0, Index::bytes), state.coming_bytes - upkeep.coming_bytes);
-        state.is_due |= !compactions.is_empty();
-        state.compactions.extend(compactions);
-        let old = (std::mem::replace(&mut state.settled, index), Vec::from_iter(state.sealed.drain(..upkeep.sealed)));
-        drop(state);
-        Arc::new((old, upkeep))
+        let index = index.unwrap_or_default();
+        let old = update.indexer.change(|state| {
+            (state.has_upkeep, state.done_work) = (false, state.done_work.max(update.work));
+            (state.settled_bytes, state.growth) =
+                ((index.bytes(), index.document_bytes()), state.growth - update.growth);
+            state.is_untidy = is_untidy;
+            state.compactions.extend(compactions);
+            update.indexer.history.count_for_searches(state.settled.bytes_beside(&index));
+            (std::mem::replace(&mut state.settled, index), Vec::from_iter(state.sealed.drain(..update.sealed)))
+        });
+        Arc::new((old, update))
     }
 }

@@ -1,9 +1,13 @@
 //! The indexes of one replica. They are not replicated: they follow its keys, and the definitions in its catalog.
 
-use super::indexer::{IndexId, Indexer, Indexers, Upkeep};
+use super::build::Builds;
+use super::indexer::{IndexId, Indexer, Indexers, Stage};
 use super::part::{At, Round, Stamp};
-use super::shard_view::ShardView;
+use super::pins::{OpenSearches, Pins};
+use super::shard_view::{Content, ShardView};
 use super::syntax::definition::Definition;
+use super::totals::{Sizes, Totals};
+use super::upkeep::{Kind, Upkeep};
 use crate::collection::Garbage;
 use crate::extras::Pin;
 use crate::extras::script_catalog::Definitions;
@@ -11,16 +15,15 @@ use crate::ids::{Epoch, LogIndex};
 use crate::operation::search_index::AskIndex;
 use crate::operation::state::View;
 use crate::slot::{SlotRange, slots_of};
+use crate::store::history::OldValues;
 use crate::store::{Table, TableWriter};
 use crate::time::LogTime;
 use bytes::Bytes;
-use std::collections::VecDeque;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// A further pin replaces the oldest.
-const MAX_PINS: usize = 4096;
-/// A pin ends when no search has used it for so many ticks: a minute, which is twice the longest work of another shard.
-const PIN_TICKS: u32 = 1200;
+/// Indexing so many bytes of documents takes a search up to about a second.
+const LAGGING_BYTES: u64 = 16 << 20;
 
 /// See the module documentation.
 #[derive(Debug, Default)]
@@ -28,67 +31,98 @@ pub struct Indexes {
     definitions: Arc<Definitions>,
     defined_at: LogIndex,
     all: Indexers,
-    /// The same, in the order of the table's histories.
-    by_history: Vec<Arc<Indexer>>,
-    /// Each with its id, and its ticks without a use.
-    pins: VecDeque<(u128, Arc<ShardView>, u32)>,
+    /// The same, by the numbers of their histories.
+    by_history: BTreeMap<u64, Arc<Indexer>>,
+    totals: Arc<Totals>,
+    builds: Arc<Builds>,
+    old_values: Arc<OldValues>,
+    pins: Pins,
+    /// The waiting bytes that this replica has not let in as a leader. No write waits for them.
+    inherited_bytes: u64,
 }
 
 impl Indexes {
+    /// For a table that has keys already. After a split or a merge, `former` has the old shards.
+    pub(crate) fn new(
+        table: &mut TableWriter,
+        definitions: &Arc<Definitions>,
+        former: &[(Indexers, SlotRange)],
+    ) -> Indexes {
+        let mut indexes = Indexes::default();
+        table.histories = Default::default();
+        (indexes.definitions, indexes.defined_at) = (definitions.clone(), table.versions.at);
+        for (id, source) in definitions.iter() {
+            let owners = former.iter().filter(|(_, slots)| slots.has_database(id.0));
+            let known = owners.map(|(all, slots)| {
+                Some((&**all.get(id).filter(|old| old.definition.is(source))?, slots.intersection(slots_of(id.0))))
+            });
+            let known = known.collect::<Option<Vec<_>>>().unwrap_or_default();
+            let unbuilt = known.iter().map(|(old, _)| old.stage()).find(|stage| *stage != Stage::Built);
+            let stage = unbuilt.or(known.is_empty().then_some(Stage::Rebuilding));
+            indexes.add(id, table, stage.map_or(Ok(known), Err));
+        }
+        indexes
+    }
+
     /// Call this after writes, before anything reads the state.
     #[inline]
     pub(crate) fn follow(&mut self, table: &mut TableWriter, definitions: &Arc<Definitions>) {
         for edited in std::mem::take(&mut table.histories.edited) {
-            self.by_history[edited.history].note(edited, table);
+            self.by_history[&edited.history].note(edited, table);
         }
         if table.histories.has_closed || !Arc::ptr_eq(&self.definitions, definitions) {
-            self.renew(table, definitions, &[]);
+            self.follow_definitions(table, definitions);
         }
     }
 
-    /// Makes an indexer for each definition that has none. After a split or a merge, `former` has the old shards.
-    pub(crate) fn renew(
-        &mut self,
-        table: &mut TableWriter,
-        definitions: &Arc<Definitions>,
-        former: &[(Indexers, SlotRange)],
-    ) {
-        let old = std::mem::take(&mut self.all);
-        (table.histories, self.by_history) = Default::default();
-        (self.definitions, self.defined_at) = (definitions.clone(), table.versions.at);
-        for (id, source) in definitions.iter().filter(|_| cfg!(feature = "search")) {
-            let is_same = |indexer: &&Arc<Indexer>| indexer.definition.is(source);
-            let indexer = if let Some(kept) = old.get(id).filter(is_same).filter(|indexer| !indexer.history.is_closed())
-            {
-                table.histories.all.push(kept.history.clone());
-                kept.clone()
-            } else {
-                let owners = former.iter().filter(|(_, slots)| slots.has_database(id.0));
-                let former: Option<Vec<_>> = owners
-                    .map(|(all, slots)| Some((&**all.get(id).filter(is_same)?, slots.intersection(slots_of(id.0)))))
-                    .collect();
-                let Ok(definition) = Definition::parse(id.0, source.clone()) else { continue };
-                Arc::new(Indexer::new(definition.into(), table, &former.unwrap_or_default()))
+    fn follow_definitions(&mut self, table: &mut TableWriter, definitions: &Arc<Definitions>) {
+        let old = std::mem::replace(&mut self.definitions, definitions.clone());
+        self.defined_at = table.versions.at;
+        let changed = match std::mem::take(&mut table.histories.has_closed) {
+            true => Vec::from_iter(old.keys().chain(definitions.keys())),
+            false => old.unshared_keys(definitions).collect(),
+        };
+        for id in changed {
+            let is_current = |own: &Arc<Indexer>| {
+                !own.history.is_closed() && definitions.get(id).is_some_and(|source| own.definition.is(source))
             };
-            self.by_history.push(indexer.clone());
-            Arc::make_mut(&mut self.all).insert(id.clone(), indexer);
+            if self.all.get(id).is_some_and(is_current) {
+                continue;
+            }
+            if let Some(dropped) = Arc::make_mut(&mut self.all).remove(id) {
+                dropped.close();
+                self.by_history.remove(&dropped.history.number);
+                table.histories.end(&dropped.history);
+                table.discard([dropped as Garbage]);
+            }
+            self.add(id, table, Err(Stage::Building));
         }
-        for (_, dropped) in
-            old.iter().filter(|(id, indexer)| self.all.get(id).is_none_or(|new| !Arc::ptr_eq(new, indexer)))
-        {
-            dropped.history.close();
-            table.discard([dropped.clone() as Garbage]);
+    }
+
+    /// Does nothing without a definition.
+    fn add(&mut self, id: &IndexId, table: &mut TableWriter, former: Result<Vec<(&Indexer, SlotRange)>, Stage>) {
+        let known = former.iter().flatten().next().map(|(old, _)| old.definition.clone());
+        let parse = || Definition::parse(id.0, self.definitions.get(id)?.clone()).ok().map(Arc::new);
+        let Some(definition) = known.or_else(parse).filter(|_| cfg!(feature = "search")) else { return };
+        let indexer = Indexer::new((definition, self.totals.clone()), table, former);
+        if indexer.is_building() {
+            self.builds.add(indexer.clone());
         }
+        self.old_values = table.histories.old_values.clone();
+        self.by_history.insert(indexer.history.number, indexer.clone());
+        Arc::make_mut(&mut self.all).insert(id.clone(), indexer);
     }
 
     pub(crate) fn indexers(&self) -> Indexers {
         self.all.clone()
     }
 
+    // ---- searches ------------------------------------------------------------------------------------------------
+
     /// What a search reads. `None` if its pin is gone.
     pub(crate) fn shard_view(&self, ask: AskIndex<'_>, table: &Arc<Table>, view: View<'_>) -> Option<Arc<ShardView>> {
         if let At::Pin(wanted) = crate::wire::take::<Round>(&mut &*ask.round).ok()?.at {
-            return self.pins.iter().rfind(|(id, ..)| *id == wanted).map(|(_, shard_view, _)| shard_view.clone());
+            return self.pins.get(wanted);
         }
         let id = (ask.call.db, Bytes::copy_from_slice(ask.call.name()));
         Some(self.freeze(
@@ -107,14 +141,16 @@ impl Indexes {
         times: std::ops::Range<LogTime>,
     ) -> Arc<ShardView> {
         let frozen = self.all.get(id).map(|indexer| indexer.freeze(table));
-        let changed = frozen.as_ref().map_or(self.defined_at, |frozen| frozen.changed_at.max(self.defined_at));
+        let changed = frozen.as_ref().map_or(self.defined_at, |frozen| frozen.changed_at);
         let version = applied.filter(|(_, applied)| changed <= *applied).map(|(epoch, _)| (epoch, changed));
-        let stamp = Stamp { range: table.range(), version, cutoff: times.start };
+        let unbuilt = frozen.as_ref().filter(|frozen| frozen.generation.is_none()).map(|frozen| &*frozen.indexer);
         Arc::new(ShardView {
             definitions: self.definitions.clone(),
-            frozen,
-            stamp,
+            build: unbuilt.map(|indexer| (indexer.settled_figures(), self.builds.progress(Some(indexer)))),
+            content: frozen.map_or(Content::NoIndex, Content::Frozen),
+            stamp: Stamp { range: table.range(), version, cutoff: times.start },
             estimate: times.end,
+            scratch_bytes: self.totals.sizes().scratch_bytes,
             is_answered: false.into(),
         })
     }
@@ -122,40 +158,102 @@ impl Indexes {
     /// A leader calls this directly after the entry with these pins.
     pub fn pin(&mut self, pins: &[Pin], table: &Arc<Table>) {
         for Pin { id, index, cutoff } in pins {
-            self.pins.push_back((*id, self.freeze(index, table, None, *cutoff..*cutoff), 0));
+            self.pins.add(*id, self.freeze(index, table, None, *cutoff..*cutoff));
         }
-        self.pins.drain(..self.pins.len().saturating_sub(MAX_PINS));
     }
 
-    /// Ends the pins that no search needs.
-    pub fn tick(&mut self, garbage: &mut Vec<Garbage>) {
-        self.pins.retain_mut(|(_, shard_view, idle)| {
-            *idle = if Arc::strong_count(shard_view) > 1 { 0 } else { *idle + 1 };
-            let ends = *idle > PIN_TICKS || shard_view.is_answered.load(std::sync::atomic::Ordering::Relaxed);
-            garbage.extend(ends.then(|| shard_view.clone() as Garbage));
-            !ends
-        });
+    /// How many it has.
+    pub fn pins(&self) -> usize {
+        self.pins.len()
+    }
+
+    /// Ends the pins of the other searches of that node.
+    pub fn keep_pins(&mut self, open: &OpenSearches, garbage: &mut Vec<Garbage>) {
+        self.pins.take_report(open, garbage);
+    }
+
+    /// Ends the pins that no search needs. `has_reports`: the nodes send [`OpenSearches`].
+    pub fn tick(&mut self, has_reports: bool, garbage: &mut Vec<Garbage>) {
+        self.pins.tick(has_reports, garbage);
+    }
+
+    /// Of the old values and segments that it keeps for searches and upkeeps.
+    pub fn old_bytes(&self) -> u64 {
+        self.old_values.bytes()
+    }
+
+    /// Lets the oldest searches fail, until so many [`Indexes::old_bytes`] are enough.
+    pub fn limit_old_bytes(&self, most: u64, garbage: &mut Vec<Garbage>) {
+        self.old_values.limit(most, garbage);
+    }
+
+    // ---- upkeeps -------------------------------------------------------------------------------------------------
+
+    /// Whether there is no index.
+    pub fn is_empty(&self) -> bool {
+        self.by_history.is_empty()
     }
 
     /// Whether it needs ticks or upkeeps.
     pub fn is_busy(&self) -> bool {
-        !self.pins.is_empty() || self.by_history.iter().any(|indexer| indexer.is_busy())
+        self.pins.len() > 0 || self.totals.sums().busy > 0 || self.builds.is_busy() || self.old_bytes() > 0
     }
 
-    /// Each one that is taken must run, and be settled. Builds read all keys, and the others only the changed ones.
+    /// For the next upkeeps and searches.
+    pub fn set_sizes(&self, sizes: Sizes) {
+        self.totals.set_sizes(sizes);
+    }
+
+    /// Each one that is taken must run, and be settled. Those for `builds` read all keys, and the others only changed ones.
     pub fn begin_upkeeps(&self, table: &Arc<Table>, builds: bool) -> impl Iterator<Item = Upkeep> {
-        self.by_history.iter().filter_map(move |indexer| indexer.begin_upkeep(table, builds))
+        let may_find_more = builds && self.totals.sums().with_found == 0;
+        let step = may_find_more.then(|| self.builds.begin_step(table, self.totals.sizes().batch_bytes)).flatten();
+        let due = std::iter::from_fn(move || self.totals.next_due(builds));
+        let updates = due.filter_map(move |indexer| indexer.begin_upkeep(table, builds)).map(Kind::Update);
+        step.map(|step| Kind::Step(step.into())).into_iter().chain(updates).map(Upkeep)
     }
 
-    /// Their memory. It differs between replicas.
+    /// Their memory, when they have followed all changes. It differs between replicas.
     pub fn bytes(&self) -> u64 {
-        self.by_history.iter().map(|indexer| indexer.bytes()).sum()
+        if self.is_empty() { 0 } else { self.totals.sums().bytes }
+    }
+
+    /// Of the changed documents that wait for an upkeep.
+    pub fn waiting_bytes(&self) -> u64 {
+        self.totals.sums().waiting_bytes
+    }
+
+    /// Call this with each tick. `paces_writes`: it leads, and has applied the entries of earlier leaders.
+    pub fn note_role(&mut self, paces_writes: bool) {
+        let waiting = self.waiting_bytes();
+        self.inherited_bytes = if paces_writes { self.inherited_bytes.min(waiting) } else { waiting };
+    }
+
+    /// Whether the next upkeep should begin at once.
+    pub fn has_whole_batch(&self) -> bool {
+        self.waiting_bytes() > self.totals.sizes().batch_bytes / 2
+    }
+
+    /// Whether a leader's writes should wait for the upkeeps.
+    #[inline]
+    pub fn is_behind(&self) -> bool {
+        !self.is_empty() && self.waiting_bytes() > self.inherited_bytes + self.totals.sizes().batch_bytes
+    }
+
+    /// Whether searches would wait here, but not at a replica that has run for long.
+    pub fn lags(&self) -> bool {
+        self.totals.sums().rebuilding > 0 || self.inherited_bytes > LAGGING_BYTES
+    }
+
+    /// From 0 to 1, while it builds indexes.
+    pub fn build_progress(&self) -> Option<f64> {
+        self.builds.is_busy().then(|| self.builds.progress(None))
     }
 }
 
 /// Stops its builds.
 impl Drop for Indexes {
     fn drop(&mut self) {
-        self.by_history.iter().for_each(|indexer| indexer.history.close());
+        self.by_history.values().for_each(|indexer| indexer.history.close());
     }
 }

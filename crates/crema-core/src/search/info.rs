@@ -41,9 +41,16 @@ pub(crate) fn names_in_all(parts: &[Part]) -> Vec<&Bytes> {
 }
 
 pub(crate) fn describe(name: &[u8], parts: &[Part], out: &mut BytesMut, proto: Proto) -> Done {
-    let (mut source, mut all) = (&[][..], Figures::default());
+    let (mut source, mut all, mut missing) = (&[][..], Figures::default(), None);
     for part in parts {
-        let Outcome::Described(words, Figures { documents, bytes, invalid, example }) = &part.outcome else { continue };
+        let (words, Figures { documents, bytes, invalid, example }) = match &part.outcome {
+            Outcome::Described(words, figures) => (words, figures),
+            Outcome::Building(words, figures, progress) => {
+                *missing.get_or_insert(0.0) += (1.0 - progress) / parts.len() as f64;
+                (words, figures)
+            }
+            _ => continue,
+        };
         (all.documents, all.bytes, all.invalid) = (all.documents + documents, all.bytes + bytes, all.invalid + invalid);
         (source, all.example) = (words, all.example.into_iter().chain(example.clone()).min());
     }
@@ -70,9 +77,8 @@ pub(crate) fn describe(name: &[u8], parts: &[Part], out: &mut BytesMut, proto: P
     shown.extend(STRUCTURES_OF_REDIS.split_whitespace().map(|name| (name, Int(0))));
     shown.extend([
         ("hash_indexing_failures", Int(all.invalid)),
-        // It waits for a build, as a search does.
-        ("indexing", Int(0)),
-        ("percent_indexed", Double(1.0)),
+        ("indexing", Int(missing.is_some().into())),
+        ("percent_indexed", Double(missing.map_or(1.0, |missing| (100.0 - 100.0 * missing).floor() / 100.0))),
         ("gc_stats", Map(Vec::new())),
         ("cursor_stats", Map(Vec::new())),
     ]);

@@ -1,9 +1,9 @@
 //! The limits that `docs/search.md` states.
 
-pub(super) const MAX_INDEXES: usize = 1024;
+pub(super) const MAX_INDEXES: usize = 20_000;
 pub(super) const MAX_FIELDS: usize = 1024;
 pub(super) const MAX_DEFINITION_BYTES: usize = 64 * 1024;
-pub(super) const MAX_BYTES_OF_ALL_DEFINITIONS: usize = 4 << 20;
+pub(super) const MAX_BYTES_OF_ALL_DEFINITIONS: usize = 64 << 20;
 pub(super) const MAX_DIMENSIONS: usize = 32 * 1024;
 /// Of the indexed values of one document.
 pub(super) const MAX_DOCUMENT_BYTES: usize = 32 << 20;

@@ -1,7 +1,7 @@
 //! Indexes over hashes and JSON documents. See `docs/design/search.md`.
 //!
 //! ```text
-//!   apply --changed keys--> indexes --> indexer --> generation --the first thread that needs it--> index
+//!   apply, build --keys--> indexes --> indexer --> generation --an upkeep, or a search that needs it--> index
 //!                                                                                                       |
 //!   client's node:  rounds, selection --AskIndex--> each shard: shard_view (or private, in a job) --> answer --> page --> rows
 //!                      \--parts--> reply, aggregate, info
@@ -12,6 +12,8 @@
 mod aggregate;
 mod answer;
 mod best;
+mod build;
+mod changes;
 mod document;
 mod exact_sum;
 mod generation;
@@ -25,6 +27,7 @@ mod matching;
 pub mod oracle;
 mod page;
 mod part;
+mod pins;
 mod private;
 mod reply;
 mod rounds;
@@ -33,20 +36,23 @@ mod score;
 mod selection;
 mod shard_view;
 mod syntax;
-
 mod text;
+mod totals;
+mod upkeep;
 mod value;
 mod vector;
 
 pub use answer::{INDEX_EXISTS, UNKNOWN_INDEX};
 pub(crate) use in_job::{Job, execute};
 pub(crate) use indexer::Indexers;
-pub use indexer::{Kept, Upkeep};
 pub use indexes::Indexes;
 pub use limits::MAX_COMMAND_BYTES;
+pub use pins::OpenSearches;
 pub(crate) use private::{PrivateIndexes, estimate_bytes};
 pub use reply::{is_long, unite};
 pub use rounds::{Next, Rounds};
-pub(crate) use shard_view::ShardView;
+pub(crate) use shard_view::{ShardView, takes_progress};
 pub(crate) use syntax::definition::Definition;
 pub use syntax::definition::objection;
+pub use totals::Sizes;
+pub use upkeep::{Kept, Upkeep};

@@ -139,6 +139,8 @@ pub(crate) enum Outcome {
     Ranks(Vec<usize>),
     /// Whether the shard has the index, and the number of all its indexes.
     Defined(bool, usize),
+    /// As `Described`, with the progress from 0 to 1.
+    Building(Vec<Bytes>, Figures, f64),
 }
 
 #[derive(Debug, Serialize, Deserialize)]

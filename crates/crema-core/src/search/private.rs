@@ -2,7 +2,7 @@
 
 use super::answer::{Shard, check_rights};
 use super::document::Documents;
-use super::index::Index;
+use super::index::{Index, Layout};
 use super::indexer::{IndexId, Indexer, Indexers};
 use super::limits::SEARCH_WORK;
 use super::oracle::Scan;
@@ -10,6 +10,7 @@ use super::page::ReplyBytes;
 use super::part::{Round, Stamp, Wants};
 use super::syntax::definition::Definition;
 use super::syntax::request::Verb;
+use super::totals::Sizes;
 use crate::error::OpError;
 use crate::extras::script_catalog::Definitions;
 use crate::key::KeyRef;
@@ -47,6 +48,10 @@ fn stored(overlay: &Overlay, definition: &Definition, key: &[u8]) -> Option<Stor
         .look(KeyRef::new(definition.filter.db, key)?, Access::Peek, |entry| definition.filter.copy(entry))
 }
 
+fn empty_index(overlay: &Overlay) -> Index {
+    Index::default().with_layout(Layout::new(Sizes::default(), overlay.base()))
+}
+
 fn all_keys(overlay: &Overlay, definition: &Definition) -> Vec<Bytes> {
     let reader = Reader::Overlay(overlay);
     definition.filter.keys(reader.range(), |cursor, query| reader.scan(cursor, query))
@@ -68,8 +73,8 @@ pub(crate) fn estimate_bytes(overlay: &Overlay, definition: &Definition) -> u64 
     let all =
         filter.kind.position().map_or(0, |kind| table.types().0[kind].0) * keys.len() as u64 / seen.get().max(1) as u64;
     keys.truncate(SAMPLE);
-    let (mut index, sampled) = (Index::default(), keys.len().max(1) as u64);
-    update(&mut index, keys, overlay, definition).map_or(0, |()| index.bytes() / sampled * all)
+    let (mut index, sampled) = (empty_index(overlay), keys.len().max(1) as u64);
+    update(&mut index, keys, overlay, definition).map_or(0, |()| index.bytes() / sampled * all) + definition.bytes
 }
 
 impl PrivateIndexes {
@@ -114,7 +119,7 @@ impl PrivateIndexes {
         let stamp = Stamp { range: overlay.base().range(), version: None, cutoff };
         let reply = ReplyBytes { room: usize::MAX, most: budget.left() };
         budget.work.withhold_beyond(SEARCH_WORK);
-        let shard = Shard { definitions, documents, index, scan, stamp, reply };
+        let shard = Shard { definitions, documents, index, build: None, scan, stamp, reply };
         shard.answer(ask.call, wants, &mut budget.work).map(|(reply, _)| reply)
     }
 
@@ -132,7 +137,7 @@ impl PrivateIndexes {
             None => {
                 let (index, keys) = shared
                     .and_then(Indexer::recent)
-                    .unwrap_or_else(|| (Index::default(), all_keys(overlay, definition)));
+                    .unwrap_or_else(|| (empty_index(overlay), all_keys(overlay, definition)));
                 (Private { definition: definition.clone(), index, flushes, edits: 0 }, keys)
             }
         };

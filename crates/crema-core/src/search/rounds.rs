@@ -10,6 +10,7 @@
 //! A [selection](super::selection) can need several rounds for the rows. They all show the same moment.
 
 use super::part::{At, Outcome, Part, Round, Stamp, Step, Wants};
+use super::pins::pin_id;
 use super::score::Counts;
 use super::selection::Selection;
 use crate::error::OpError;
@@ -28,8 +29,8 @@ const MAX_PINS: u8 = 4;
 #[derive(Debug)]
 pub struct Rounds {
     request: Bytes,
-    /// Its pins have the next numbers.
-    id: u128,
+    /// Its process and its number.
+    id: (u64, u64),
     pins: u8,
     /// Whether a round for counts must follow a pin.
     needs_counts: bool,
@@ -113,18 +114,22 @@ impl Rounds {
         if let Op::AskIndex(ask) = OpsRef::trusted(request).ok()?.iter().next()? { Some(ask.call) } else { None }
     }
 
-    /// No other search may have this `process` and this `number`. The cluster has so many `shards`, and this `version`.
-    pub fn new(request: Bytes, (process, number): (u64, u64), shards: usize, version: u32) -> Rounds {
-        let (id, selects) = (u128::from(process) << 64 | u128::from(number << u8::BITS), version >= SELECTION_VERSION);
-        let (needs_counts, awaited) = (shards != 1, Awaited::Nothing);
+    /// No other search may have this `id`: a process and a number. The cluster has so many `shards`, and this `version`.
+    pub fn new(request: Bytes, id: (u64, u64), shards: usize, version: u32) -> Rounds {
+        let (needs_counts, selects, awaited) = (shards != 1, version >= SELECTION_VERSION, Awaited::Nothing);
         Rounds { request, id, pins: 0, needs_counts, is_counted: false, shards, selects, awaited }
+    }
+
+    /// For [`super::OpenSearches`]: its number, and whether it has asked for a pin.
+    pub fn status(&self) -> (u64, bool) {
+        (self.id.1, self.pins > 0)
     }
 
     /// Takes the replies to the last [`Next`].
     pub fn take(&mut self, mut replies: Vec<Reply>) -> Next {
         let request = self.request.clone();
         let Some(call) = Rounds::call(&request) else { return Next::Done(Reply::Error(OpError::EngineFailed)) };
-        let pin = (self.pins > 0).then_some(At::Pin(self.id + u128::from(self.pins)));
+        let pin = (self.pins > 0).then_some(At::Pin(pin_id(self.id, self.pins)));
         let round = match (std::mem::replace(&mut self.awaited, Awaited::Counts), parts_of(&replies, call.db)) {
             (Awaited::Job, _) => return Next::Done(replies.pop().unwrap_or(Reply::Nil)),
             (Awaited::Nothing | Awaited::Pin, _) if self.needs_counts => {
@@ -176,6 +181,6 @@ impl Rounds {
             return Next::Transaction(block(call.in_job()));
         }
         self.awaited = Awaited::Pin;
-        Next::Transaction(block(PinIndex { db: call.db, name: call.name(), id: self.id + u128::from(self.pins) }))
+        Next::Transaction(block(PinIndex { db: call.db, name: call.name(), id: pin_id(self.id, self.pins) }))
     }
 }

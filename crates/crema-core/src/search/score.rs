@@ -39,6 +39,14 @@ pub(crate) struct Size {
     most: u32,
 }
 
+impl Size {
+    /// Call this once for each word of each field.
+    pub(crate) fn add_word(&mut self, definition: &Definition, field: FieldId, count: u16) {
+        let length = (weight(definition, field) as u32).max(1).saturating_mul(count.into());
+        *self = Size { length: self.length.saturating_add(length), most: self.most.max(length) };
+    }
+}
+
 /// How often a document has each term in each field.
 pub(crate) type Occurrences = BTreeMap<(Vec<u8>, FieldId), u16>;
 
@@ -50,8 +58,7 @@ pub(crate) fn occurrences(definition: &Definition, contents: &[Content<'_>]) -> 
         });
     }
     for ((_, field), count) in all.iter().take_while(|((term, _), _)| Class::is_word(term)) {
-        let length = (weight(definition, *field) as u32).max(1).saturating_mul((*count).into());
-        size = Size { length: size.length.saturating_add(length), most: size.most.max(length) };
+        size.add_word(definition, *field, *count);
     }
     (all, size)
 }

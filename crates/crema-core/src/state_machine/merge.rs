@@ -138,7 +138,8 @@ impl StateMachine {
         });
         self.range.end = right.range.end;
         Arc::make_mut(&mut self.extras.catalog).unite(&right.extras.catalog);
-        self.indexes.renew(&mut self.table, self.extras.catalog.indexes(), &former);
+        let indexes = crate::search::Indexes::new(&mut self.table, self.extras.catalog.indexes(), &former);
+        self.table.discard([Arc::new(std::mem::replace(&mut self.indexes, indexes)) as crate::collection::Garbage]);
     }
 
     pub(super) fn unite(&mut self, mut right: StateMachine, shard: ShardId, end: Position) {

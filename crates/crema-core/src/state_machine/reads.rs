@@ -16,7 +16,7 @@ use crate::operation::search_index::AskIndex;
 use crate::operation::state::{Budget, Unread, View};
 use crate::operation::work::Work;
 use crate::reply::Reply;
-use crate::search::ShardView;
+use crate::search::{ShardView, takes_progress};
 use crate::store::{Access, Overlay, Reader};
 use crate::time::{LogTime, has_expired};
 use crate::version::LogVersion;
@@ -90,9 +90,11 @@ impl LongRead {
         self.ops.len() + self.copies.own_bytes()
     }
 
-    /// Whether it must not run yet.
-    pub fn awaits_build(&self) -> bool {
+    /// Whether it must not run yet. If it `has_waited`, FT.INFO shows the progress of the build instead.
+    pub fn awaits_build(&self, has_waited: bool) -> bool {
+        let ops = OpsRef::trusted(&self.ops).ok().filter(|_| has_waited);
         self.shard_view.as_ref().is_some_and(|shard_view| shard_view.awaits_build())
+            && !ops.is_some_and(|ops| ops.iter().any(|op| matches!(op, Op::AskIndex(ask) if takes_progress(ask))))
     }
 
     /// Whether it asks an index.

@@ -87,7 +87,8 @@ impl StateMachine {
         let former = [(self.indexes.indexers(), whole)];
         for StateMachine { indexes, table, extras, range, .. } in [&mut *self, &mut child] {
             extras.catalog.drop_indexes(|db| !range.has_database(db));
-            indexes.renew(table, extras.catalog.indexes(), &former);
+            let old = std::mem::replace(indexes, crate::search::Indexes::new(table, extras.catalog.indexes(), &former));
+            table.discard([std::sync::Arc::new(old) as crate::collection::Garbage]);
         }
         // Each half keeps what it uses, and gets half of the room. The leaders correct that soon.
         let room = self.limits.max_bytes.saturating_sub(used) / 2;

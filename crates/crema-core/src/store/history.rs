@@ -1,19 +1,24 @@
 //! Shows some keys as they were at a *moment*, on any thread, while writes go on. See `docs/design/search.md`.
 //!
 //! Before a key first changes after a moment, the writer saves a *before-image*. Without moments, it saves nothing.
+//! If the images need too much memory, the oldest searches lose their moments.
 
-use super::Table;
+use super::prefixes::Prefixes;
 use super::scan::{SCAN_SLOT_SHIFT, ScanQuery, ScanStep};
 use super::uses::Access;
-use crate::collection::Collection;
+use super::{Table, record_bytes};
+use crate::collection::{Collection, Garbage};
 use crate::key::KeyRef;
 use crate::limits::MAX_SCAN_COUNT;
 use crate::slot::{SlotRange, slots_of};
 use crate::value::{Entry, ValueType};
 use bytes::Bytes;
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+
+/// Of an image, beside its key and its value.
+const IMAGE_BYTES: u64 = 192;
 
 /// Selects keys by their database, type and name.
 #[derive(Clone, Debug)]
@@ -28,6 +33,8 @@ pub(crate) struct KeyFilter {
 pub(crate) struct Stored {
     pub(crate) items: Collection,
     pub(crate) expire_at: u64,
+    /// See [`KeyFilter::bytes_of`].
+    pub(crate) bytes: u32,
 }
 
 impl KeyFilter {
@@ -38,7 +45,14 @@ impl KeyFilter {
     /// `None` for another type.
     pub(crate) fn copy(&self, entry: Option<Entry<'_>>) -> Option<Stored> {
         let Entry { value, expire_at } = entry.filter(|entry| entry.value.kind == self.kind)?;
-        Some(Stored { items: Collection::open(value)?, expire_at })
+        Some(Stored { items: Collection::open(value)?, expire_at, bytes: self.bytes_of(entry) })
+    }
+
+    /// The memory of a value. It is 0 only for another type.
+    pub(crate) fn bytes_of(&self, entry: Option<Entry<'_>>) -> u32 {
+        let Some(Entry { value, .. }) = entry.filter(|entry| entry.value.kind == self.kind) else { return 0 };
+        let bytes = record_bytes(0, value.bytes.len(), false) + value.tree.map_or(0, |tree| tree.accounted_bytes());
+        bytes.try_into().unwrap_or(u32::MAX)
     }
 
     /// The keys of a shard with these slots, also expired ones.
@@ -56,11 +70,52 @@ impl KeyFilter {
     }
 }
 
+/// What all histories of a table keep.
+#[derive(Debug, Default)]
+pub(crate) struct OldValues {
+    bytes: AtomicU64,
+    /// Of histories and of moments.
+    last_number: AtomicU64,
+    /// The moments of searches, by their numbers.
+    searches: Mutex<BTreeMap<u64, Weak<History>>>,
+}
+
+impl OldValues {
+    pub(crate) fn bytes(&self) -> u64 {
+        self.bytes.load(SeqCst)
+    }
+
+    fn searches(&self) -> MutexGuard<'_, BTreeMap<u64, Weak<History>>> {
+        self.searches.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Gives up the moments of the oldest searches. Their images are freed with the garbage.
+    pub(crate) fn limit(&self, most_bytes: u64, garbage: &mut Vec<Garbage>) {
+        let Some(mut excess @ 1..) = self.bytes().checked_sub(most_bytes) else { return };
+        let searches = Vec::from_iter(self.searches().iter().filter_map(|(number, of)| Some((*number, of.upgrade()?))));
+        for (number, history) in searches {
+            let images = history.images();
+            // An earlier upkeep needs its images, too.
+            let first = images.moments.iter().find(|(other, needs)| **other == number || !needs.is_given_up());
+            let Some((_, needs)) = first.filter(|(first, _)| **first == number) else { continue };
+            excess = excess.saturating_sub(needs.bytes);
+            let is_new = needs.given_up.as_ref().is_some_and(|flag| !flag.swap(true, SeqCst));
+            garbage.extend(is_new.then(|| Arc::new(End { history: history.clone(), number }) as Garbage));
+            if excess == 0 {
+                return;
+            }
+        }
+    }
+}
+
 /// The before-images of the keys of one filter.
 #[derive(Debug)]
 pub(crate) struct History {
+    /// A later history has a higher one.
+    pub(crate) number: u64,
     filter: KeyFilter,
     images: Mutex<Images>,
+    old_values: Arc<OldValues>,
     is_closed: AtomicBool,
 }
 
@@ -70,15 +125,45 @@ type ImageId = (Bytes, u64);
 #[derive(Debug, Default)]
 struct Images {
     all: BTreeMap<ImageId, Option<Stored>>,
-    /// Each moment, with the images that no later one needs.
-    moments: BTreeMap<u64, Vec<ImageId>>,
-    last_number: u64,
+    moments: BTreeMap<u64, Needs>,
+}
+
+/// What a moment needs, and no later one does.
+#[derive(Debug, Default)]
+struct Needs {
+    /// Each with its bytes.
+    images: Vec<(ImageId, u64)>,
+    /// See [`History::count_for_searches`].
+    other_bytes: u64,
+    /// Of both.
+    bytes: u64,
+    /// Only a search has it.
+    given_up: Option<Arc<AtomicBool>>,
+}
+
+impl Needs {
+    fn is_given_up(&self) -> bool {
+        self.given_up.as_ref().is_some_and(|flag| flag.load(SeqCst))
+    }
+
+    fn add(&mut self, image: ImageId, bytes: u64) {
+        self.images.push((image, bytes));
+        self.bytes += bytes;
+    }
 }
 
 impl Images {
     /// The first image of a key after a moment.
     fn after(&self, id: &ImageId) -> Option<(&ImageId, &Option<Stored>)> {
         self.all.range(id..).next().filter(|((key, _), _)| *key == id.0)
+    }
+
+    /// Returns whether there is a search before the moment with this number.
+    fn count_for_search(&mut self, before: u64, bytes: u64) -> bool {
+        let newest = self.moments.range_mut(..before).map(|(_, needs)| needs).rfind(|needs| needs.given_up.is_some());
+        newest
+            .map(|needs| (needs.other_bytes, needs.bytes) = (needs.other_bytes + bytes, needs.bytes + bytes))
+            .is_some()
     }
 }
 
@@ -89,15 +174,37 @@ impl History {
 
     /// Call this between two writes.
     pub(crate) fn moment(self: &Arc<Self>, table: &Arc<Table>) -> Moment {
-        let images = &mut *self.images();
-        images.last_number += 1;
-        images.moments.insert(images.last_number, Vec::new());
-        Moment { history: self.clone(), table: table.alone(self.filter.db), number: images.last_number }
+        self.begin_moment(table, None)
+    }
+
+    /// The same for a moment that may be given up.
+    pub(crate) fn moment_of_search(self: &Arc<Self>, table: &Arc<Table>) -> Moment {
+        let moment = self.begin_moment(table, Some(Arc::default()));
+        self.old_values.searches().insert(moment.end.number, Arc::downgrade(self));
+        moment
+    }
+
+    fn begin_moment(self: &Arc<Self>, table: &Arc<Table>, given_up: Option<Arc<AtomicBool>>) -> Moment {
+        let number = self.old_values.last_number.fetch_add(1, SeqCst) + 1;
+        self.images().moments.insert(number, Needs { given_up: given_up.clone(), ..Needs::default() });
+        Moment { end: End { history: self.clone(), number }, table: table.alone(self.filter.db), given_up }
     }
 
     /// Shows each key as it is when it is read, and so needs no images.
     pub(crate) fn present(self: &Arc<Self>, table: &Arc<Table>) -> Moment {
-        Moment { history: self.clone(), table: table.alone(self.filter.db), number: u64::MAX }
+        Moment {
+            end: End { history: self.clone(), number: u64::MAX },
+            table: table.alone(self.filter.db),
+            given_up: None,
+        }
+    }
+
+    /// Counts further memory, which stays until all present searches have ended.
+    pub(crate) fn count_for_searches(&self, bytes: u64) {
+        let mut images = self.images();
+        if images.count_for_search(u64::MAX, bytes) {
+            self.old_values.bytes.fetch_add(bytes, SeqCst);
+        }
     }
 
     /// All its moments are lost.
@@ -113,7 +220,9 @@ impl History {
         let mut images = self.images();
         let Some(id) = images.moments.last_key_value().map(|(newest, _)| (key.clone(), *newest)) else { return };
         if images.after(&id).is_none() && !crate::mutant::planted(crate::mutant::Mutant::SearchSeesLaterWrites) {
-            images.moments.entry(id.1).or_default().push(id.clone());
+            let bytes = IMAGE_BYTES + key.len() as u64 + u64::from(self.filter.bytes_of(present));
+            self.old_values.bytes.fetch_add(bytes, SeqCst);
+            images.moments.entry(id.1).or_default().add(id.clone(), bytes);
             images.all.insert(id, self.filter.copy(present));
         }
     }
@@ -122,51 +231,61 @@ impl History {
 /// See the module documentation.
 #[derive(Debug)]
 pub(crate) struct Moment {
-    history: Arc<History>,
+    end: End,
     table: Table,
-    number: u64,
+    given_up: Option<Arc<AtomicBool>>,
 }
 
 impl Moment {
     pub(crate) fn get(&self, key: &[u8]) -> Option<Stored> {
-        let filter = &self.history.filter;
+        let End { history, number } = &self.end;
         // In this order, because the writer saves an image before it changes the table.
-        let present = self.table.look(KeyRef::new(filter.db, key)?, Access::Peek, |entry| filter.copy(entry));
-        let images = self.history.images();
+        let present =
+            self.table.look(KeyRef::new(history.filter.db, key)?, Access::Peek, |one| history.filter.copy(one));
+        let images = history.images();
         if images.all.is_empty() {
             return present;
         }
-        images.after(&(Bytes::copy_from_slice(key), self.number)).map_or(present, |(_, image)| image.clone())
-    }
-
-    /// All its keys, in no order. Some come twice, and some were absent.
-    pub(crate) fn keys(&self) -> Vec<Bytes> {
-        let mut keys = self.history.filter.keys(self.table.range(), |cursor, query| self.table.scan(cursor, query));
-        // One at a time, so that the writer does not wait.
-        let first_from = |id: ImageId| self.history.images().all.range(id..).next().map(|((key, _), _)| key.clone());
-        keys.extend(std::iter::successors(first_from(ImageId::default()), |key| first_from((key.clone(), u64::MAX))));
-        keys
+        images.after(&(Bytes::copy_from_slice(key), *number)).map_or(present, |(_, image)| image.clone())
     }
 
     /// If so, what it has shown may be wrong. Ask this after the last read.
     pub(crate) fn is_lost(&self) -> bool {
-        self.history.is_closed()
+        self.end.history.is_closed()
+    }
+
+    /// The same after [`OldValues::limit`].
+    pub(crate) fn is_given_up(&self) -> bool {
+        self.given_up.as_ref().is_some_and(|flag| flag.load(SeqCst))
     }
 }
 
+/// Dropping it ends a moment, unless that has ended before.
+#[derive(Debug)]
+struct End {
+    history: Arc<History>,
+    number: u64,
+}
+
 /// Passes each image on to an earlier moment that needs it, or frees it.
-impl Drop for Moment {
+impl Drop for End {
     fn drop(&mut self) {
-        let owned = self.history.images().moments.remove(&self.number).unwrap_or_default();
-        for id in owned {
-            let mut images = self.history.images();
+        let End { history, number } = &*self;
+        history.old_values.searches().remove(number);
+        let Some(needs) = history.images().moments.remove(number) else { return };
+        if needs.other_bytes > 0 && !history.images().count_for_search(*number, needs.other_bytes) {
+            history.old_values.bytes.fetch_sub(needs.other_bytes, SeqCst);
+        }
+        for (id, bytes) in needs.images {
+            let mut images = history.images();
             let needs_it = |number: &u64| images.after(&(id.0.clone(), *number)).is_some_and(|(first, _)| *first == id);
             match images.moments.range(..=id.1).next_back().map(|(number, _)| *number).filter(needs_it) {
-                Some(earlier) => images.moments.entry(earlier).or_default().push(id),
+                Some(earlier) => images.moments.entry(earlier).or_default().add(id, bytes),
                 None => {
                     // A large tree is freed after the lock has ended.
                     let _image = images.all.remove(&id);
                     drop(images);
+                    history.old_values.bytes.fetch_sub(bytes, SeqCst);
                 }
             }
         }
@@ -176,17 +295,19 @@ impl Drop for Moment {
 /// A key that may have changed.
 #[derive(Debug)]
 pub(crate) struct Edited {
-    /// The position in [`Histories::all`].
-    pub(crate) history: usize,
+    /// See [`History::number`].
+    pub(crate) history: u64,
     pub(crate) key: Bytes,
-    /// Whether it had the type of the filter before.
-    pub(crate) had_type: bool,
+    /// See [`KeyFilter::bytes_of`].
+    pub(crate) old_bytes: u32,
 }
 
 /// The histories of a table's writer.
 #[derive(Debug, Default)]
 pub(crate) struct Histories {
-    pub(crate) all: Vec<Arc<History>>,
+    /// By their databases.
+    all: BTreeMap<u8, Prefixes<Arc<History>>>,
+    pub(crate) old_values: Arc<OldValues>,
     /// Until the owner of the histories takes them.
     pub(crate) edited: Vec<Edited>,
     /// Whether a flush has closed one of them.
@@ -195,9 +316,17 @@ pub(crate) struct Histories {
 
 impl Histories {
     pub(crate) fn begin(&mut self, filter: KeyFilter) -> Arc<History> {
-        let history = Arc::new(History { filter, images: Mutex::default(), is_closed: AtomicBool::new(false) });
-        self.all.push(history.clone());
+        let (number, old_values) = (self.old_values.last_number.fetch_add(1, SeqCst) + 1, self.old_values.clone());
+        let history =
+            Arc::new(History { number, filter, images: Mutex::default(), old_values, is_closed: false.into() });
+        self.all.entry(history.filter.db).or_default().insert(&history.filter.prefixes, history.clone());
         history
+    }
+
+    pub(crate) fn end(&mut self, history: &Arc<History>) {
+        let of_database = self.all.entry(history.filter.db).or_default();
+        of_database.remove(&history.filter.prefixes, |other| Arc::ptr_eq(other, history));
+        self.all.retain(|_, of_database| !of_database.is_empty());
     }
 
     #[inline]
@@ -209,20 +338,21 @@ impl Histories {
 
     #[inline(never)]
     fn note(&mut self, table: &Table, key: KeyRef<'_>) {
-        for (position, history) in self.all.iter().enumerate().filter(|(_, one)| one.filter.has_name(key.db, key.bytes))
-        {
+        for history in self.all.get(&key.db).into_iter().flat_map(|of_database| of_database.of_key(key.bytes)) {
             let name = Bytes::copy_from_slice(key.bytes);
-            let had_type = table.look(key, Access::Peek, |entry| {
+            let old_bytes = table.look(key, Access::Peek, |entry| {
                 history.save(&name, entry);
-                entry.is_some_and(|entry| entry.value.kind == history.filter.kind)
+                history.filter.bytes_of(entry)
             });
-            self.edited.push(Edited { history: position, key: name, had_type });
+            self.edited.push(Edited { history: history.number, key: name, old_bytes });
         }
     }
 
     /// Call this before the keys of these databases leave the table all at once.
     pub(super) fn close(&mut self, is_affected: impl Fn(&u8) -> bool) {
-        for history in self.all.iter().filter(|history| is_affected(&history.filter.db)) {
+        for history in
+            self.all.iter().filter(|(db, _)| is_affected(db)).flat_map(|(_, of_database)| of_database.values())
+        {
             history.close();
             self.has_closed = true;
         }

@@ -47,6 +47,7 @@ pub(crate) mod history;
 mod journal;
 mod overlay;
 mod packed;
+pub(crate) mod prefixes;
 mod record;
 mod reshape;
 mod scan;
@@ -173,7 +174,7 @@ impl Table {
     }
 
     /// A table with only one of the databases.
-    fn alone(&self, db: u8) -> Table {
+    pub(crate) fn alone(&self, db: u8) -> Table {
         let databases = std::array::from_fn(|i| self.databases[i].clone().filter(|_| i == usize::from(db)));
         Table { databases, uses: self.uses.clone(), ..*self }
     }

@@ -90,6 +90,11 @@ impl DriverHandle {
         self.send(Input::Drain).await
     }
 
+    /// See [`crema_shard::Input::HurryDrain`].
+    pub(crate) async fn hurry_drain(&self) -> Result<(), Stopped> {
+        self.send(Input::HurryDrain).await
+    }
+
     /// Stops the loop after its current round and waits for it. Drain the listeners first: requests in flight get no
     /// answer.
     pub async fn stop(&self) {

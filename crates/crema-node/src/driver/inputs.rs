@@ -65,6 +65,8 @@ pub enum Input {
     MemoryShare(u8),
     /// See [`super::DriverHandle::drain`].
     Drain,
+    /// See [`crema_shard::Input::HurryDrain`].
+    HurryDrain,
     /// See [`crema_shard::Input::Finalize`].
     Finalize(u32),
     /// See [`crema_shard::Input::Reshape`].

@@ -506,6 +506,7 @@ impl<E: HostInterface> Loop<E> {
             Input::NodeGone(node) => self.host.handle(now, HostInput::NodeGone(node)),
             Input::MemoryShare(share) => self.host.handle(now, HostInput::MemoryShare(share)),
             Input::Drain => self.host.handle(now, HostInput::Drain),
+            Input::HurryDrain => self.host.handle(now, HostInput::HurryDrain),
             Input::Reshape(change) => self.host.handle(now, HostInput::Reshape(change)),
             Input::ObjectionTo(change, reply) => _ = reply.send(self.host.objection_to(change, now)),
             Input::Measured(measured) => self.host.handle(now, HostInput::Measured(measured)),

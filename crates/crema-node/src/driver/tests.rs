@@ -110,6 +110,7 @@ impl HostInterface for Fake {
             HostInput::Recover(request) => self.call("recover", format!("{request:?}")),
             HostInput::ChangeVoters(request) => self.call("change_voters", format!("{request:?}")),
             HostInput::Backup(number, request) => self.call("backup", format!("{number} {request:?}")),
+            HostInput::HurryDrain => self.call("hurry", String::new()),
             HostInput::Drain => self.call("drain", String::new()),
             HostInput::Reshape(change) => self.call("reshape", format!("{change:?}")),
             HostInput::Finalize(version) => self.call("finalize", version.to_string()),

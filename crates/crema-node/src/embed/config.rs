@@ -152,6 +152,12 @@ impl CacheConfig {
         self.node.stop_grace = grace;
         self
     }
+
+    /// How long `/stopz?wait` waits for other nodes to build their indexes. The default is ten minutes.
+    pub fn with_stop_index_wait(mut self, wait: Duration) -> Self {
+        self.node.stop_index_wait = wait;
+        self
+    }
     /// Serves all Redis clients at this address too.
     pub fn with_redis_addr(mut self, addr: SocketAddr) -> Self {
         self.node.bind.redis = Some(addr);

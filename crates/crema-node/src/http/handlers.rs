@@ -53,13 +53,16 @@ pub(crate) async fn servez(State(source): Source) -> Response {
 /// Whether the other nodes can continue without this one. With `?wait`, the caller stops the node as soon as it may.
 pub(crate) async fn stopz(State(source): Source, uri: Uri) -> Response {
     let waits = uri.query() == Some("wait");
+    let asks_host = source.alive().is_ok() && (!waits || source.may_wait_for_indexes());
+    let status = if asks_host { source.host_status().await.ok() } else { None };
     let needed = || {
         let (overview, wishes) = {
             let cluster = source.cluster();
             let cluster = cluster.borrow();
             (cluster.overview(), cluster.stop_wishes())
         };
-        let reason = stopping::needed_among(overview, &wishes, waits, stopping::as_relay(&source.view()));
+        let other_reason = stopping::as_relay(&source.view()).or_else(|| stopping::for_searches(status.as_ref()?));
+        let reason = stopping::needed_among(overview, &wishes, waits, other_reason);
         let is_early = waits && !source.ask_to_stop(reason.is_some());
         reason.or_else(|| is_early.then(|| "this node reports its stop to the others first".to_owned()))
     };

@@ -420,6 +420,18 @@ fn host_samples(status: &HostStatus, into: &mut Vec<Sample>) {
             "Requests of this node's clients that wait for a leader's answer",
             status.in_flight as f64,
         ),
+        gauge("index_bytes", "Size of the indexes in this node's replicas", status.indexes.bytes as f64),
+        gauge(
+            "index_builds_left",
+            "Replicas on this node that build indexes. Each counts with the part of its keys that it has not read",
+            status.indexes.builds_left,
+        ),
+        gauge("search_pins", "Moments of shards that this node keeps for open searches", status.indexes.pins as f64),
+        gauge(
+            "search_old_bytes",
+            "Old values that this node keeps for open searches and for its indexers",
+            status.indexes.old_bytes as f64,
+        ),
         gauge(
             "queue_delay_seconds",
             "Longest time in the last second for which a request has waited for its turn, because others were before it",

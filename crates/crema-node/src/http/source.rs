@@ -27,6 +27,10 @@ pub trait AdminSource: Send + Sync + 'static {
     fn ask_to_stop(&self, is_needed: bool) -> bool {
         !is_needed
     }
+    /// Whether that program has waited for less than `stop_index_wait_ms`.
+    fn may_wait_for_indexes(&self) -> bool {
+        true
+    }
     /// The message if another process uses this node's id.
     fn rivalry(&self) -> Option<String>;
     /// The message if other nodes do not accept this one, for example because of its cluster key.

@@ -393,9 +393,14 @@ impl Inner {
         if grace.is_zero() || *self.skip_drain.borrow() || is_alone {
             return Vec::new();
         }
+        let drained = async || drop(self.watch.drained.subscribe().wait_for(|drained| *drained).await);
         let waiting = async {
-            if driver.drain().await.is_ok() {
-                let _ = self.watch.drained.subscribe().wait_for(|drained| *drained).await;
+            // The last third is for transfers to replicas that still build their indexes.
+            if driver.drain().await.is_ok()
+                && tokio::time::timeout(grace * 2 / 3, drained()).await.is_err()
+                && driver.hurry_drain().await.is_ok()
+            {
+                drained().await;
             }
         };
         let is_late = tokio::time::timeout(grace, waiting).await.is_err();

@@ -347,6 +347,7 @@ impl Core {
             membership,
             draining: AtomicBool::new(false),
             stop_wish: Default::default(),
+            stop_index_wait: config.stop_index_wait,
             drained: watch::channel(false).0,
             failure: watch::channel(None).0,
             rivalry: Mutex::new(None),

@@ -35,6 +35,7 @@ pub(crate) struct Watch {
     pub(super) backups: Arc<crate::backup::Backups>,
     pub(super) draining: AtomicBool,
     pub(super) stop_wish: Mutex<crate::observe::stopping::OwnWish>,
+    pub(super) stop_index_wait: std::time::Duration,
     pub(super) drained: watch::Sender<bool>,
     pub(super) failure: watch::Sender<Option<Failure>>,
     /// The message for the operator while another process uses this node's id.
@@ -91,6 +92,10 @@ impl AdminSource for Watch {
     }
     fn ask_to_stop(&self, is_needed: bool) -> bool {
         self.stop_wish.lock().expect("no panic while held").ask(is_needed, crate::clock::mono())
+    }
+    fn may_wait_for_indexes(&self) -> bool {
+        let now = crate::clock::mono();
+        now.since(self.stop_wish.lock().expect("no panic while held").since(now)) < self.stop_index_wait
     }
     fn rivalry(&self) -> Option<String> {
         self.rivalry.lock().expect("no panic while held").clone()

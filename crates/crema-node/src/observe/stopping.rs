@@ -3,7 +3,7 @@
 use super::overview::{NodeRow, NodeState, Overview, ShardRow};
 use super::problems::counted;
 use crema_core::MonoTime;
-use crema_shard::RoutingView;
+use crema_shard::{HostStatus, RoutingView};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -30,9 +30,14 @@ impl OwnWish {
         self.0.filter(|(.., last)| now.since(*last) < WISH_HOLDS).map(|(wish, ..)| wish)
     }
 
+    /// The time of the first question.
+    pub(crate) fn since(&self, now: MonoTime) -> MonoTime {
+        self.0.filter(|_| self.get(now).is_some()).map_or(now, |(_, first, _)| first)
+    }
+
     /// Takes a question. Returns whether the node may stop.
     pub(crate) fn ask(&mut self, is_needed: bool, now: MonoTime) -> bool {
-        let first = self.0.filter(|_| self.get(now).is_some()).map_or(now, |(_, first, _)| first);
+        let first = self.since(now);
         let may_stop = !is_needed && now.since(first) >= ANNOUNCED_AFTER;
         self.0 = Some((if may_stop { StopWish::Granted } else { StopWish::Waits }, first, now));
         may_stop
@@ -44,7 +49,7 @@ pub(crate) fn needed_among(
     mut overview: Overview,
     wishes: &BTreeMap<u64, StopWish>,
     waits: bool,
-    as_relay: Option<String>,
+    other_reason: Option<String>,
 ) -> Option<String> {
     if waits && all_stop(&overview, wishes) {
         return None;
@@ -55,7 +60,7 @@ pub(crate) fn needed_among(
             node.state = NodeState::Stopping;
         }
     }
-    as_relay.or_else(|| still_needed(&overview))
+    other_reason.or_else(|| still_needed(&overview))
 }
 
 /// Whether all voters that run stop, too, and are a majority. Then each of them would wait for ever. But nodes without a
@@ -74,6 +79,15 @@ fn all_stop(overview: &Overview, wishes: &BTreeMap<u64, StopWish>) -> bool {
 /// The reason, if two nodes would lose each other without this one.
 pub(crate) fn as_relay(view: &RoutingView) -> Option<String> {
     view.is_only_relay.then(|| "two nodes reach each other only through this one: repair their link".to_owned())
+}
+
+/// The reason, if searches would wait without this node.
+pub(crate) fn for_searches(status: &HostStatus) -> Option<String> {
+    let shards = Some(status.indexes.shards_searched_only_here).filter(|shards| *shards > 0)?;
+    Some(format!(
+        "only this node can search {}: wait until another one has built its indexes",
+        counted(shards, "shard")
+    ))
 }
 
 /// The reason, if shards would lose their majority without the node that has made the overview.
@@ -181,6 +195,7 @@ mod tests {
             [false, false, true]
         );
         assert_eq!([10, 11].map(|s| wish.get(at(s))), [Some(StopWish::Granted), None]);
+        assert_eq!([10, 11].map(|s| wish.since(at(s))), [at(0), at(11)]);
         assert!(!wish.ask(false, at(11)));
     }
 

@@ -154,6 +154,11 @@ impl Clients {
         any
     }
 
+    /// See [`Dispatcher::open_searches`].
+    pub(super) fn open_searches(&mut self) -> Option<crema_core::search::OpenSearches> {
+        self.dispatcher.open_searches()
+    }
+
     /// Passes results up to the waits and the dispatcher. Returns whether they have caused new requests.
     pub(super) fn take_results(&mut self, cx: &mut Context, now: Now) -> bool {
         let mut any = self.kept_replies.pass_on(&cx.replicas, &mut self.gateway, now.mono, &mut cx.out.host.results);

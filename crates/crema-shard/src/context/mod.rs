@@ -9,11 +9,13 @@ mod for_data;
 mod full_disks;
 mod leaders;
 mod majority;
+mod searches;
 
 pub(crate) use delays::{LongWork, Reported};
 pub use disk_watch::DISK_TIMEOUT;
 pub(crate) use for_control::ControlContext;
 pub(crate) use for_data::DataContext;
+pub(crate) use searches::Searches;
 
 use crate::cluster::table::{Lineage, MetaCommand, MetaState};
 use crate::config::HostConfig;
@@ -47,12 +49,16 @@ pub(crate) struct Context {
 
     // The condition of this node and of others.
     pub(crate) draining: bool,
+    /// It drains, and has no time left to wait for indexes.
+    pub(crate) is_hurried: bool,
     /// The usable part of this node's memory, of [`WHOLE_SHARE`].
     pub(crate) share: u8,
     pub(crate) disks: disk_watch::DiskWatch,
     /// Gateways refuse writes to them.
     pub(crate) busy_shards: Reported<ShardId>,
     pub(crate) long_work: LongWork,
+    /// Searches would wait at these replicas of other nodes.
+    pub(crate) lagging_indexes: Reported<ShardId>,
     pub(crate) huge_uploads: Reported<crema_core::UploadProgress>,
 
     // The output of the next poll.
@@ -84,10 +90,12 @@ impl Context {
             leaders: ShardLeaderTracker::default(),
             down: BTreeMap::new(),
             draining: false,
+            is_hurried: false,
             share: WHOLE_SHARE,
             disks: Default::default(),
             busy_shards: Default::default(),
             long_work: Default::default(),
+            lagging_indexes: Default::default(),
             huge_uploads: Default::default(),
             out: Effects::default(),
             requests: Vec::new(),

@@ -1,12 +1,14 @@
 //! The balance of leaderships over the nodes.
 
 use crate::cluster::table::MetaState;
-use crate::context::{Context, ControlContext};
+use crate::context::{Context, ControlContext, Searches};
 use crate::disk_room::DiskRoom;
 use crate::members::Member;
 use crate::replica::Replica;
+use crema_core::mutant::{Mutant, planted};
 use crema_core::version::FULL_DISK_VERSION;
-use crema_core::{Incarnation, NodeId, Now, ReplicaId, ShardId};
+use crema_core::{Incarnation, NodeId, Now, ShardId};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 const BALANCE: Duration = Duration::from_secs(1);
@@ -15,13 +17,18 @@ const LEADERS_AT_ONCE: usize = 16;
 /// A node must be live this long before it gets leaderships back.
 const SETTLED: Duration = Duration::from_secs(2);
 
+/// A leader that has to go waits so long for a replica that can search. A node that drains has its own limit.
+const SEARCH_PATIENCE: Duration = Duration::from_secs(600);
+
 pub(super) struct Balance {
+    /// Since when each shard's transfer waits for indexes.
+    delayed: BTreeMap<ShardId, crema_core::MonoTime>,
     next_balance: crema_core::MonoTime,
 }
 
 impl Balance {
     pub(super) fn new(now: crema_core::MonoTime) -> Balance {
-        Balance { next_balance: now.after(BALANCE) }
+        Balance { delayed: BTreeMap::new(), next_balance: now.after(BALANCE) }
     }
 
     /// Transfers leaderships to the nodes that should have them: a few at a time, or all from a node that
@@ -45,6 +52,7 @@ impl Balance {
             cx.forget_refuted_hints();
         }
         let led: Vec<ShardId> = cx.replicas.iter().filter(|r| r.leadership().leads).map(Replica::shard).collect();
+        self.delayed.retain(|shard, _| led.contains(shard));
         let mut moves = 0;
         let mut has_leaders = false;
         for shard in led {
@@ -61,17 +69,48 @@ impl Balance {
             {
                 continue;
             }
-            let mut better = Self::better_leaders(cx, &state, shard, urgent, cx.draining || unwanted(&shard), now);
-            if !urgent && !unwanted(&shard) {
+            let searches = cx.searches(shard, now.mono);
+            // A leader that cannot search gives way to any replica that can.
+            let gives_way = searches.own_lags && !urgent && !merges(shard);
+            let mut better =
+                Self::better_leaders(cx, &state, shard, urgent || gives_way, cx.draining || unwanted(&shard), now);
+            if gives_way && !unwanted(&shard) {
+                better.retain(|to| searches.others.contains(&to.node) && is_settled(cx, &state, to.node, now));
+            } else if !urgent && !unwanted(&shard) {
                 // Not urgent: only the best replica, even if it has to catch up first.
                 better.truncate(1);
             }
             has_leaders |= !better.is_empty();
+            let must_go = cx.is_hurried || urgent && !cx.draining;
+            self.prefer_searching(&mut better, (shard, &searches), must_go, now);
             if urgent || moves < LEADERS_AT_ONCE {
-                moves += usize::from(better.into_iter().any(|to| cx.transfer(shard, to)));
+                moves += usize::from(better.into_iter().any(|to| cx.transfer(shard, to.id)));
             }
         }
         has_leaders
+    }
+
+    /// Puts the replicas that can search first. Removes the others, if waiting for them helps.
+    fn prefer_searching(
+        &mut self,
+        better: &mut Vec<Member>,
+        (shard, searches): (ShardId, &Searches),
+        must_go: bool,
+        now: Now,
+    ) {
+        let lags = |to: &Member| searches.lagging.contains(&to.node) && !planted(Mutant::LeaderCannotSearch);
+        better.sort_by_key(lags);
+        if !better.first().is_some_and(lags) {
+            self.delayed.remove(&shard);
+        }
+        let is_patient = |since: &crema_core::MonoTime| now.mono.since(*since) < SEARCH_PATIENCE;
+        if better.iter().any(lags)
+            && !must_go
+            && !searches.own_lags
+            && is_patient(self.delayed.entry(shard).or_insert(now.mono))
+        {
+            better.retain(|to| !lags(to));
+        }
     }
 
     /// The replicas that should lead instead of ours, the best first. If ours `leaves`, a slow disk is better than none.
@@ -82,7 +121,7 @@ impl Balance {
         urgent: bool,
         leaves: bool,
         now: Now,
-    ) -> Vec<ReplicaId> {
+    ) -> Vec<Member> {
         let usable = |node: NodeId, incarnation: Incarnation| {
             let record = state.nodes.get(&node);
             if record.is_none_or(|r| r.incarnation != incarnation || r.draining) {
@@ -92,8 +131,7 @@ impl Balance {
                 return !urgent;
             }
             let Some(p) = cx.links.peer(node) else { return false };
-            let settled =
-                p.live_since.is_some_and(|t| urgent || now.mono.since(t) >= SETTLED && p.epoch >= state.epoch);
+            let settled = p.live_since.is_some() && (urgent || is_settled(cx, state, node, now));
             settled && p.process.incarnation == incarnation && (leaves || has_good_disk(cx, node))
         };
         let Some(replica) = cx.replicas.get(shard) else { return Vec::new() };
@@ -101,8 +139,14 @@ impl Balance {
         let usable = voters.filter(|r| usable(r.node, r.incarnation));
         let mut better: Vec<&Member> = usable.take_while(|r| r.node != cx.config.node).collect();
         better.sort_by_key(|r| !has_good_disk(cx, r.node));
-        better.into_iter().map(|r| r.id).collect()
+        better.into_iter().copied().collect()
     }
+}
+
+fn is_settled(cx: &Context, state: &MetaState, node: NodeId, now: Now) -> bool {
+    cx.links
+        .peer(node)
+        .is_some_and(|p| p.live_since.is_some_and(|t| now.mono.since(t) >= SETTLED) && p.epoch >= state.epoch)
 }
 
 /// Whether the disk of `node` is good enough to take a leadership from this node. An election needs room for votes, so

@@ -1,60 +1,173 @@
-//! Brings the indexes of this node's replicas up to date, on a few workers. See `docs/design/search.md`.
+//! Brings the indexes of this node's replicas up to date on a few workers, and bounds their memory. See
+//! `docs/design/search.md`.
 
-use crate::effect::Effects;
+use crate::context::Context;
 use crate::input::TaskId;
-use crate::replicas::Replicas;
-use crema_core::ShardId;
-use crema_core::search::{Kept, Upkeep};
+use crate::memory::plan::SearchPlan;
+use crate::message::{Control, HELD_AT_ONCE};
+use crate::replica::Replica;
+use crema_core::search::{Indexes, Kept, OpenSearches, Upkeep};
 use crema_core::task::Task;
+use crema_core::version::SELECTION_VERSION;
+use crema_core::{MonoTime, ShardId};
 use std::collections::BTreeSet;
 
 /// Whether each worker is for builds. They take long, so changes have workers of their own.
 const WORKERS: [bool; 3] = [true, false, false];
+/// Of one task. Beginning and settling so many takes about two milliseconds.
+const MOST_UPKEEPS: usize = 1024;
 
 #[derive(Default)]
 pub(super) struct Indexing {
-    /// The shards whose indexes have work. Their replicas may sleep.
-    busy: BTreeSet<ShardId>,
+    /// The shards with indexes that are awake, or have work.
+    tended: BTreeSet<ShardId>,
     tasks: [Option<Task<Vec<Kept>>>; WORKERS.len()],
+    /// The next task begins with this shard, so that each one gets its turn.
+    next: ShardId,
+    /// Whether the other nodes have heard of a lagging replica.
+    has_reported_lag: bool,
+    /// Of the last tick.
+    now: MonoTime,
+}
+
+/// The indexes of one node.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub struct IndexStatus {
+    /// See [`Indexes::bytes`].
+    pub bytes: u64,
+    /// See [`Indexes::old_bytes`].
+    pub old_bytes: u64,
+    /// See [`Indexes::pins`].
+    pub pins: usize,
+    /// The sum of what each replica still has to build, where a whole build counts 1.
+    pub builds_left: f64,
+    /// In so many shards, only this node can search, while another one catches up.
+    pub shards_searched_only_here: usize,
+}
+
+fn indexes_of(replica: &Replica) -> Option<&Indexes> {
+    Some(&replica.group().data()?.indexes)
 }
 
 impl Indexing {
-    pub(super) fn tick(&mut self, replicas: &mut Replicas, out: &mut Effects) {
-        let awake =
-            replicas.awake().filter(|replica| replica.group().data().is_some_and(|data| data.indexes.is_busy()));
-        self.busy.extend(awake.map(|replica| replica.shard()));
-        self.busy.retain(|shard| {
-            let is_busy = replicas.with(*shard, out, |replica, out| {
-                let indexes = &mut replica.group_mut().data_mut()?.indexes;
-                indexes.tick(&mut out.garbage);
+    /// `open` has this node's searches, if any of them needs a pin.
+    pub(super) fn tick(&mut self, cx: &mut Context, open: Option<OpenSearches>, now: MonoTime) {
+        self.now = now;
+        if let Some(open) = open.filter(|_| cx.has_version(SELECTION_VERSION)) {
+            self.keep_pins(cx, &open);
+            let OpenSearches { process, listed_until, numbers } = open;
+            cx.control_to_all(&Control::OpenSearches { process, listed_until, numbers });
+        }
+        let has_work = |replica: &&Replica| indexes_of(replica).is_some_and(|all| !all.is_empty() || all.is_busy());
+        self.tended.extend(cx.replicas.awake().filter(has_work).map(Replica::shard));
+        if !self.tended.is_empty() {
+            self.tick_indexes(cx);
+            (0..WORKERS.len()).for_each(|worker| self.start(worker, cx));
+        }
+        self.report_lags(cx);
+    }
+
+    /// Divides the node's memory for upkeeps and searches.
+    fn tick_indexes(&mut self, cx: &mut Context) {
+        let plan = SearchPlan::new(cx.replicas.max_memory(), || cx.replicas.data_bytes());
+        let all = || self.tended.iter().filter_map(|shard| indexes_of(cx.replicas.get(*shard)?));
+        let sizes = plan.sizes(all().filter(|indexes| indexes.waiting_bytes() > 0).count());
+        let (old_bytes, has_reports) = (all().map(Indexes::old_bytes).sum(), cx.has_version(SELECTION_VERSION));
+        self.tended.retain(|shard| {
+            let is_busy = cx.replicas.with(*shard, &mut cx.out, |replica, out| {
+                let group = replica.group_mut();
+                let paces_writes = group.leads() && group.raft().applied_term() == group.term();
+                let indexes = &mut group.data_mut()?.indexes;
+                indexes.set_sizes(sizes);
+                indexes.note_role(paces_writes);
+                indexes.limit_old_bytes(plan.old_bytes_of(indexes.old_bytes(), old_bytes), &mut out.garbage);
+                indexes.tick(has_reports, &mut out.garbage);
                 Some(indexes.is_busy())
             });
             is_busy == Some(Some(true))
         });
-        (0..WORKERS.len()).for_each(|worker| self.start(worker, replicas, out));
     }
 
-    pub(super) fn task_done(&mut self, worker: usize, replicas: &Replicas, out: &mut Effects) {
-        let Some(task) = self.tasks.get_mut(worker).and_then(Option::take) else { return };
-        out.garbage.extend(task.take().into_iter().flatten().map(Kept::settle));
-        // Changes wait for the next tick, which makes larger segments.
-        if WORKERS[worker] {
-            self.start(worker, replicas, out);
+    /// A replica without a state will have to build the indexes of its shard.
+    fn report_lags(&mut self, cx: &mut Context) {
+        let lags = |replica: &&Replica| {
+            let is_tended = self.tended.contains(&replica.shard());
+            !replica.shard().is_meta() && replica.has_no_state()
+                || is_tended && indexes_of(replica).is_some_and(Indexes::lags)
+        };
+        let shards = Vec::from_iter(cx.replicas.iter().filter(lags).map(Replica::shard).take(HELD_AT_ONCE));
+        let is_due = std::mem::replace(&mut self.has_reported_lag, !shards.is_empty()) || !shards.is_empty();
+        if is_due && cx.has_version(SELECTION_VERSION) {
+            cx.control_to_all(&Control::IndexesLag(shards));
         }
     }
 
-    fn start(&mut self, worker: usize, replicas: &Replicas, out: &mut Effects) {
+    pub(super) fn status(&self, cx: &Context) -> IndexStatus {
+        let all = || cx.replicas.iter().filter_map(indexes_of);
+        IndexStatus {
+            bytes: all().map(Indexes::bytes).sum(),
+            old_bytes: all().map(Indexes::old_bytes).sum(),
+            pins: all().map(Indexes::pins).sum(),
+            builds_left: all().filter_map(Indexes::build_progress).fold(0.0, |left, progress| left + 1.0 - progress),
+            shards_searched_only_here: cx.shards_searched_only_here(self.now),
+        }
+    }
+
+    pub(super) fn keep_pins(&self, cx: &mut Context, open: &OpenSearches) {
+        for shard in &self.tended {
+            // Only a leader has pins, and the question would wait for an apply thread.
+            if cx.replicas.get(*shard).is_some_and(|replica| replica.leadership().leads) {
+                cx.replicas.with(*shard, &mut cx.out, |replica, out| {
+                    replica
+                        .group_mut()
+                        .data_mut()
+                        .into_iter()
+                        .for_each(|data| data.indexes.keep_pins(open, &mut out.garbage))
+                });
+            }
+        }
+    }
+
+    pub(super) fn task_done(&mut self, worker: usize, cx: &mut Context) {
+        let Some(task) = self.tasks.get_mut(worker).and_then(Option::take) else { return };
+        cx.out.garbage.extend(task.take().into_iter().flatten().map(Kept::settle));
+        // Changes wait for the next tick, which makes larger segments, unless a whole batch waits.
+        let waits = |shard: &&ShardId| {
+            let replica = cx.replicas.get(**shard).filter(|replica| !replica.group().state().is_lent());
+            replica.and_then(indexes_of).is_some_and(Indexes::has_whole_batch)
+        };
+        let behind = Vec::from_iter(self.tended.iter().filter(waits).copied());
+        (0..WORKERS.len())
+            .filter(|worker| WORKERS[*worker] || !behind.is_empty())
+            .for_each(|idle| self.start(idle, cx));
+        // Their writes may go on.
+        behind.into_iter().for_each(|shard| _ = cx.replicas.lead(shard, &mut cx.out, |_, _, _| {}));
+    }
+
+    fn start(&mut self, worker: usize, cx: &mut Context) {
         if self.tasks[worker].is_some() {
             return;
         }
-        let groups = self.busy.iter().filter_map(|shard| Some(replicas.get(*shard)?.group()));
-        let machines = groups.filter(|group| !group.state().is_lent()).filter_map(|group| group.data());
-        let due = machines.flat_map(|machine| machine.indexes.begin_upkeeps(machine.table(), WORKERS[worker]));
-        // The memory of each build counts before the next one begins.
-        let upkeeps = Vec::from_iter(due.take(if WORKERS[worker] { 1 } else { usize::MAX }));
+        let in_turn = self.tended.range(self.next..).chain(self.tended.range(..self.next));
+        let mut replicas = Vec::from_iter(in_turn.filter_map(|shard| cx.replicas.get(*shard)));
+        // Searches wait only for the builds of leaders.
+        replicas.sort_by_key(|replica| WORKERS[worker] && !replica.leadership().leads);
+        let mut upkeeps = Vec::new();
+        for group in replicas.into_iter().map(Replica::group).filter(|group| !group.state().is_lent()) {
+            let Some(machine) = group.data() else { continue };
+            let due = machine.indexes.begin_upkeeps(machine.table(), WORKERS[worker]);
+            upkeeps.extend(due.take(MOST_UPKEEPS - upkeeps.len()));
+            if upkeeps.len() == MOST_UPKEEPS {
+                self.next = ShardId(group.shard().0 + 1);
+            }
+            // One shard builds at a time.
+            if upkeeps.len() == MOST_UPKEEPS || WORKERS[worker] && !upkeeps.is_empty() {
+                break;
+            }
+        }
         if !upkeeps.is_empty() {
-            let task = self.tasks[worker].insert(Task::new(move || upkeeps.into_iter().map(Upkeep::run).collect()));
-            out.tasks.push((TaskId::Indexing(worker as u8), task.runner()));
+            let task = self.tasks[worker].insert(Task::new(move || Upkeep::run_all(upkeeps)));
+            cx.out.tasks.push((TaskId::Indexing(worker as u8), task.runner()));
         }
     }
 }

@@ -18,6 +18,8 @@ use std::time::Duration;
 
 /// A read ends when its gateway has not repeated it for so long.
 const LEASE: Duration = Duration::from_secs(2);
+/// FT.INFO waits so long for a build, and then shows its progress.
+const PROGRESS_AFTER: Duration = Duration::from_secs(1);
 /// A read with no more room waits for no memory.
 const SMALL_ROOM: usize = 64 * 1024;
 /// Further ones get the answer `Busy`.
@@ -34,6 +36,8 @@ pub(super) struct LongReads {
     last_number: u64,
     /// See [`LongReads::take_queue_delay`].
     longest_delay: Duration,
+    /// How many reads have waited for the build of an index.
+    pub(super) delayed_by_builds: u64,
 }
 
 struct Open {
@@ -41,9 +45,11 @@ struct Open {
     ticket: Ticket,
     room: usize,
     most: usize,
+    began: MonoTime,
     asked: MonoTime,
     /// Searches have workers of their own, because they can take much longer than their replies suggest.
     is_search: bool,
+    has_awaited_build: bool,
     stage: Stage,
     /// Since when it waits for a worker, or has one.
     since: MonoTime,
@@ -113,9 +119,11 @@ impl LongReads {
                     ticket,
                     room: room as usize,
                     most: most_bytes as usize,
+                    began: now.mono,
                     asked,
                     stage,
                     is_search: false,
+                    has_awaited_build: false,
                     since: now.mono,
                 });
                 return cx.replicas.request(shard, ticket, cx.out, |replica, out| replica.read(read, out));
@@ -157,8 +165,10 @@ impl LongReads {
         let mut working = Vec::from_iter((0..self.open.len()).filter(|position| self.open[*position].is_running()));
         for position in 0..self.open.len() {
             let Stage::Ready(read) = &self.open[position].stage else { continue };
-            if read.awaits_build() {
-                self.open[position].since = now;
+            if read.awaits_build(now.since(self.open[position].began) >= PROGRESS_AFTER) {
+                let open = &mut self.open[position];
+                self.delayed_by_builds += u64::from(!open.has_awaited_build);
+                (open.since, open.has_awaited_build) = (now, true);
                 continue;
             }
             let next = &self.open[position];

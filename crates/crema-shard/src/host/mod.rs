@@ -23,6 +23,7 @@ mod view;
 pub use crate::context::DISK_TIMEOUT;
 pub use crate::control::OpenChange;
 pub use crate::txn::TxnCounts;
+pub use indexing::IndexStatus;
 pub use view::{DiskStatus, HostStatus, OwnReplica, ShardStatus};
 
 use crate::backup::Backups;
@@ -183,9 +184,7 @@ impl Host {
             Input::TaskDone(TaskId::LongRead(number)) => {
                 self.long_reads.task_done(&mut cx.for_data(), number, now.mono)
             }
-            Input::TaskDone(TaskId::Indexing(worker)) => {
-                self.indexing.task_done(worker.into(), &cx.replicas, &mut cx.out)
-            }
+            Input::TaskDone(TaskId::Indexing(worker)) => self.indexing.task_done(worker.into(), cx),
             Input::TaskDone(TaskId::OfReplica(id)) => {
                 cx.replicas.input(id.shard, &mut cx.out, |replica, out| replica.task_done(id, out))
             }
@@ -215,6 +214,7 @@ impl Host {
             Input::Recover(request) => self.control.recover(&mut cx.for_control(), now, request),
             Input::ChangeVoters(request) => self.control.placing.change_voters(&mut cx.for_control(), now, request),
             Input::Drain => self.drain(now),
+            Input::HurryDrain => self.cx.is_hurried = true,
             Input::TransferLeader { shard, to } => self.transfer_leader(shard, to),
             Input::NodeReport(report) => observing::Observing::send_node_report(cx, report),
             Input::TraceOneIn(one_in) => self.observing.tracer.one_in = one_in,
@@ -330,7 +330,7 @@ impl Host {
             self.divide_memory(now);
         }
         let cx = &mut self.cx;
-        self.indexing.tick(&mut cx.replicas, &mut cx.out);
+        self.indexing.tick(cx, self.clients.open_searches(), now.mono);
         cx.replicas.tick(now, &mut cx.out);
         self.long_reads.tick(now.mono);
         // Before the deadlines are checked.
@@ -446,10 +446,16 @@ impl Host {
             open_waits: self.clients.open_waits(),
             cross_shard: self.transactions.counts().clone(),
             open_changes: self.control.open_changes(&self.cx, self.backups.is_any_running()),
-            counters: self.observing.counters(&self.cx, self.transactions.counts(), self.clients.retries()),
+            counters: self.observing.counters(
+                &self.cx,
+                self.transactions.counts(),
+                self.clients.retries(),
+                self.long_reads.delayed_by_builds,
+            ),
             commit_times: self.observing.commit_times,
             in_flight: self.in_flight(),
             queue_delay: self.observing.queue_delay.of_last_second,
+            indexes: self.indexing.status(&self.cx),
             subscribed: self.clients.subscribed(),
             reports: self.observing.reports.clone(),
             ..self.report().status()

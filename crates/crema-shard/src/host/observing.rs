@@ -102,6 +102,7 @@ impl Observing {
         cx: &Context,
         cross_shard: &TxnCounts,
         retries: u64,
+        searches_delayed: u64,
     ) -> Vec<(&'static str, &'static str, u64)> {
         let (own, counts, removed) = (&self.counters, cx.replicas.counts(), cx.replicas.removed());
         vec![
@@ -117,6 +118,11 @@ impl Observing {
             ("raft_messages_dropped", "Raft messages for replicas that this node does not have", cx.replicas.dropped()),
             ("short_logs", "Replicas here that lacked entries which they had acknowledged", own.short_logs),
             ("forks", "Times that a replica here has met one with other committed entries", own.forks),
+            (
+                "searches_delayed",
+                "Searches that have waited for the build of an index here, once for each shard",
+                searches_delayed,
+            ),
             ("frames_refused", "Frames of other nodes that did not decode", own.frames_refused),
             ("frames_relayed", "Frames that this node passed on between two other nodes", own.frames_relayed),
             ("requests_forwarded", "Requests that this node sent to another node", own.requests_forwarded),

@@ -297,6 +297,10 @@ impl Host {
                 cx.links.take_gaps(from, health.gaps, now.mono);
             }
             Control::DiskRoom(room) => self.space.take_report(cx, from, room, now.mono),
+            Control::IndexesLag(shards) => cx.lagging_indexes.reported(from, shards, now.mono),
+            Control::OpenSearches { process, listed_until, numbers } => {
+                self.indexing.keep_pins(cx, &crema_core::search::OpenSearches { process, listed_until, numbers })
+            }
             Control::Credit { link, taken } => cx.links.credit(from, link, taken, now.mono),
             message => {
                 let rest =

@@ -1,5 +1,6 @@
 //! What a node reports about itself.
 
+use super::indexing::IndexStatus;
 use crate::cluster::table::MetaState;
 use crate::context::Context;
 use crate::control::{ControlPlane, OpenChange};
@@ -102,6 +103,8 @@ pub struct HostStatus {
     pub queue_delay: std::time::Duration,
     /// The channels, patterns and shard channels that have subscribers at this node.
     pub subscribed: [usize; 3],
+    /// Of the replicas on this node.
+    pub indexes: IndexStatus,
     /// `None` without a data directory.
     pub disk: Option<DiskStatus>,
     /// The last [`crate::Input::NodeReport`] of each connected node, and when it arrived.

@@ -24,6 +24,8 @@ const ROOM_PARTS: u64 = 64;
 
 /// Room for a write comes within a few ticks. After so many, keys of any age are evicted for it.
 const PATIENCE_TICKS: u32 = 10;
+/// One write passes slow indexers after so many ticks. So the shard makes progress, and no waiting request fails.
+const PACE_TICKS: u32 = 5;
 /// The leader remembers the needs of so many delayed writes. Others are delayed again.
 const MAX_DELAYED: usize = 64;
 
@@ -36,6 +38,8 @@ pub(super) struct Memory {
     share: MemoryShare,
     /// Ticks for which the first queued write has waited for memory.
     waited: u32,
+    /// The same for the indexers.
+    paced: u32,
     /// Writes that `apply` has delayed, with the bytes that they need. Their gateways send them again.
     delayed: VecDeque<(SessionTag, u64)>,
     /// Expired keys that the next tick looks for.
@@ -95,11 +99,12 @@ impl Memory {
 
     /// The next proposal has writes that need these bytes.
     pub(super) fn will_propose(&mut self, bytes: u64) {
-        (self.coming, self.waited) = (bytes, 0);
+        (self.coming, self.waited, self.paced) = (bytes, 0, 0);
     }
 
     /// A lock that has waited for so many bytes begins.
     pub(super) fn lock_granted(&mut self, room: u64) {
+        self.paced = 0;
         if room > 0 {
             self.waited = 0;
         }
@@ -171,7 +176,18 @@ impl Memory {
     }
 
     pub(super) fn has_room_for_lock(&self, group: &Group, queue: &Queue) -> bool {
-        group.raft().log_room() != Some(0) && self.is_lock_within_limit(group, queue)
+        group.raft().log_room() != Some(0)
+            && self.writes_for_indexers(group) > 0
+            && self.is_lock_within_limit(group, queue)
+    }
+
+    /// How many writes the indexers of this replica can take now.
+    fn writes_for_indexers(&self, group: &Group) -> usize {
+        match group.data().is_some_and(|machine| machine.indexes.is_behind()) && !planted(Mutant::WritesOutrunIndexers)
+        {
+            true => usize::from(self.paced >= PACE_TICKS),
+            false => usize::MAX,
+        }
     }
 
     /// The limit in the log must have the room, because the job checks against it.
@@ -257,6 +273,7 @@ impl Memory {
 
     pub(super) fn tick(&mut self, group: &mut Group, queue: &mut Queue, now: Now) {
         self.waited = if self.is_awaited(group, queue) { self.waited + 1 } else { 0 };
+        self.paced = if self.writes_for_indexers(group) <= 1 { self.paced + 1 } else { 0 };
         self.remove_expired(group, queue, now);
         self.make_room(group, queue, now);
     }
@@ -380,9 +397,9 @@ impl Memory {
         if self.making_room.is_some() { self.frees } else { 0 }
     }
 
-    /// How many of the first queued writes fit into memory and into the log; `usize::MAX` without a limit.
+    /// How many of the first queued writes fit into memory, into the log and to the indexers; `usize::MAX` without a limit.
     pub(super) fn writes_that_fit(&self, group: &Group, queue: &Queue) -> usize {
-        let in_shard = self.writes_within_limit(group, queue);
+        let in_shard = self.writes_within_limit(group, queue).min(self.writes_for_indexers(group));
         let Some(mut room) = group.raft().log_room() else { return in_shard };
         // The last one may exceed the room, or a large write would never fit.
         let fit = queue.writes().take_while(|write| {

@@ -5,6 +5,7 @@
 
 use super::cost::Cost;
 use crema_core::limits::{MAX_REPLY_BYTES, MAX_REQUEST_BYTES, PLAIN_REQUEST_BYTES};
+use crema_core::search::Sizes;
 
 /// The promise allows so much beside `max_memory`.
 pub const BASE_BYTES: u64 = 32 << 20;
@@ -78,6 +79,41 @@ impl Plan {
         let logs_and_holes = self.max_memory / 8;
         let least = fixed_bytes + logs_and_holes + demand.stored.min(2 * logs_and_holes);
         self.promise().saturating_sub(BASE_BYTES + logs_and_holes + demand.peak).max(least)
+    }
+}
+
+/// What indexes and searches may use beside the memory for data. See `docs/design/search.md`.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct SearchPlan {
+    /// For the whole node.
+    sizes: Sizes,
+}
+
+impl SearchPlan {
+    /// `max_memory` is 0 for no limit.
+    pub(crate) fn new(max_memory: u64, data_bytes: impl FnOnce() -> u64) -> SearchPlan {
+        let most = Sizes::default();
+        if max_memory == 0 {
+            return SearchPlan { sizes: most };
+        }
+        let free = data_limit(max_memory).saturating_sub(data_bytes());
+        let sizes = Sizes {
+            batch_bytes: (max_memory / 64).clamp(256 << 10, most.batch_bytes),
+            segment_bytes: (max_memory / 32).clamp(1 << 20, most.segment_bytes as u64) as usize,
+            // Two searches run at once.
+            scratch_bytes: (max_memory / 16).max(4 << 20) + free / 4,
+        };
+        SearchPlan { sizes }
+    }
+
+    /// For each of so many shards with changed documents.
+    pub(crate) fn sizes(self, shards: usize) -> Sizes {
+        Sizes { batch_bytes: self.sizes.batch_bytes / shards.max(1) as u64, ..self.sizes }
+    }
+
+    /// The old values of all shards may have as much as the scratch memory of one search. This is the part of one shard.
+    pub(crate) fn old_bytes_of(self, of_shard: u64, of_all: u64) -> u64 {
+        (u128::from(self.sizes.scratch_bytes) * u128::from(of_shard) / u128::from(of_all.max(1))) as u64
     }
 }
 

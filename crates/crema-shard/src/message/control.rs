@@ -313,6 +313,18 @@ pub enum Control {
     TableFork(TableFork),
     /// As [`Control::Load`]. Needs cluster version 18.
     DetailedLoad(super::Load, super::LoadDetail),
+    /// Searches would wait at the sender's replicas of these shards. Needs cluster version 18, like the next one.
+    IndexesLag(#[serde(deserialize_with = "bounded_vec::<_, _, HELD_AT_ONCE>")] Vec<ShardId>),
+    /// The sender needs no pins for other searches.
+    OpenSearches {
+        /// See [`crema_core::search::OpenSearches`], also for the next fields.
+        process: u64,
+        /// Searches with higher numbers may be open, too.
+        listed_until: u64,
+        /// Ascending.
+        #[serde(deserialize_with = "bounded_vec::<_, _, ASKED_AT_ONCE>")]
+        numbers: Vec<u64>,
+    },
 }
 
 /// The log of the meta group has not produced the receiver's table.

@@ -15,7 +15,7 @@ use crema_core::mutant::{Mutant, planted};
 ///        \--> Transfer --> Open, or the end of the leadership
 /// ```
 ///
-/// `Backlog` and `MemoryLimited` are like `Open`, but each write must fit.
+/// `Backlog` and `MemoryLimited` are like `Open`, but each write must fit. In all three, writes wait for slow indexers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WriteGate {
     /// Another replica takes over as leader. Raft takes no entry at all.

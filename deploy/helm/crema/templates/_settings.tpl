@@ -33,6 +33,10 @@ metadata: zone=$(ZONE)
 redis_mode: standalone
 cluster_notifications: own
 stop_grace_ms: 30000
+{{- if and .Values.terminationGracePeriodSeconds (lt (int .Values.terminationGracePeriodSeconds) 660) }}
+# The stop itself needs the last minute.
+stop_index_wait_ms: {{ mul (sub (int .Values.terminationGracePeriodSeconds) 60) 1000 }}
+{{- end }}
 max_memory: {{ div (mul (include "crema.memoryMi" .) 3) 4 }}mb
 {{- if .Values.storage.onDisk }}
 data_dir: /var/lib/crema/data

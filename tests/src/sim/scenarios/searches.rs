@@ -7,6 +7,7 @@ use crate::sim::collections::request::{Outcome, bytes_of, texts_of};
 use crate::sim::collections::searches::Searches;
 use crate::sim::scripts::run_job;
 use crema_core::mutant::Mutant;
+use crema_core::search::Indexes;
 use crema_core::{EvictionPolicy, Slot};
 use crema_shard::MemoryOptions;
 use crema_shard::shape::Change;
@@ -107,5 +108,110 @@ fn an_index_takes_its_memory_from_the_keys_and_follows_eviction() {
             keys[1..].parse::<u64>().unwrap()
         });
         assert!((keys[0] / 3..keys[0] * 2 / 3).contains(&keys[1]), "{keys:?} with {eviction:?}");
+    }
+}
+
+fn indexes(world: &World, node: NodeId) -> Option<&Indexes> {
+    Some(&replica(world, node)?.machine().data()?.indexes)
+}
+
+fn with_index(options: Options) -> Scenario {
+    let mut s = Scenario::with_shards(options, |world| world.worker = run_job);
+    s.run(2_000);
+    assert_eq!(s.reply_to(NodeId(1), "ft.create i schema t tag; hset a t x"), "*2 +OK :1");
+    s
+}
+
+#[test]
+fn writes_go_at_the_pace_of_the_indexers_and_none_fails() {
+    finds(Mutant::WritesOutrunIndexers, |seed| {
+        let memory = MemoryOptions { max_memory: 16 << 20, eviction: None };
+        let mut s = with_index(Options { seed, shards: 1, memory, ..Options::default() });
+        let (leader, mut most) = (s.leader(), 0);
+        s.world.conditions.task_time = 200_000_000;
+        for round in 0..30 {
+            let sent = [0, 1, 2, 3].map(|n| s.begin(leader, &format!("hset d{round}.{n} t {n:08000}")));
+            sent.into_iter().for_each(|sent| assert_eq!(s.text_of(sent), ":1"));
+            most = most.max(indexes(&s.world, leader).unwrap().waiting_bytes());
+        }
+        most < 320 << 10
+    });
+}
+
+#[test]
+fn pins_end_with_the_connection_or_the_node_of_their_search() {
+    for (has_died, within_ms) in [(false, 300), (true, 3_000)] {
+        let mut s = with_index(Options { nodes: 5, ..Options::default() });
+        let pins = |world: &World| -> usize {
+            world.alive().into_iter().map(|node| world.host(node).unwrap().status().indexes.pins).sum()
+        };
+        let leaders = Vec::from_iter(s.world.shards().into_iter().filter_map(|shard| s.world.leader(shard)));
+        let asker = s.world.ids().into_iter().find(|node| !leaders.contains(node)).unwrap();
+        let search = (0..200).find_map(|n| {
+            let (_, (conn, _), _) = s.begin(asker, "ft.search i * withscores");
+            s.begin(leaders[n % leaders.len()], &format!("hset a t {n}"));
+            s.world.run_until(Duration::from_millis(100), |world| pins(world) > 0).then_some(conn)
+        });
+        let conn = search.expect("a search with pins");
+        if has_died {
+            s.world.kill(asker);
+        } else {
+            s.world.close(asker, conn);
+        }
+        s.run(within_ms);
+        assert_eq!(pins(&s.world), 0, "has_died: {has_died}");
+    }
+}
+
+/// Returns when the node has its keys again. Its build then takes long.
+fn restart_slowly(s: &mut Scenario, node: NodeId) {
+    s.world.kill(node);
+    s.run(2_000);
+    s.world.conditions.task_time = 0;
+    s.world.start(node);
+    s.wait(5_000, "it builds", |world| indexes(world, node).is_some_and(Indexes::lags));
+    s.world.conditions.task_time = 20_000_000_000;
+}
+
+#[test]
+fn a_restarted_node_leads_only_when_it_can_search() {
+    finds(Mutant::LeaderCannotSearch, |seed| {
+        let mut s = with_index(Options { seed, shards: 1, ..Options::default() });
+        let first = s.leader();
+        restart_slowly(&mut s, first);
+        if s.world.run_until(Duration::from_secs(10), |world| world.leader(SHARD) == Some(first)) {
+            return false;
+        }
+        assert_eq!(s.reply_to(first, "ft.search i * nocontent"), "*2 :1 $1 a");
+        s.world.conditions.task_time = 0;
+        s.wait(20_000, "it leads again", |world| world.leader(SHARD) == Some(first));
+        true
+    });
+}
+
+#[test]
+fn a_stop_waits_for_another_replica_that_can_search_until_its_time_runs_out() {
+    for is_hurried in [false, true] {
+        let mut s = with_index(Options { shards: 1, ..Options::default() });
+        let (leader, others) = (s.leader(), s.others(s.leader()));
+        let is_needed = |world: &World| world.host(leader).unwrap().status().indexes.shards_searched_only_here == 1;
+        for (node, is_last) in others.into_iter().zip([false, true]) {
+            restart_slowly(&mut s, node);
+            s.run(2_000);
+            assert_eq!(is_needed(&s.world), is_last);
+        }
+        s.world.stop(leader);
+        s.run(2_000);
+        assert_eq!(
+            (s.leader(), s.reply_to(others[0], "ft.search i * nocontent; incr n")),
+            (leader, "*2 *2 :1 $1 a :1".into())
+        );
+        s.world.conditions.task_time = 0;
+        if is_hurried {
+            s.world.hurry_stop(leader);
+        }
+        let has_gone = |world: &World| world.leader(SHARD).is_some_and(|now| now != leader);
+        s.wait(if is_hurried { 500 } else { 20_000 }, "another node leads", has_gone);
+        assert_eq!(indexes(&s.world, s.leader()).unwrap().lags(), is_hurried);
     }
 }

@@ -56,8 +56,10 @@ impl RoundedProbe {
 /// Returns its bytes.
 pub(super) fn shrink<T: Clone>(list: &mut Vec<T>) -> usize {
     // Allocators rarely shrink an allocation.
-    *list = list.clone();
-    size_of_val(&list[..])
+    if list.capacity() > list.len() + list.len() / 32 {
+        *list = list.clone();
+    }
+    size_of::<T>() * list.capacity()
 }
 
 impl Codes {

@@ -1,6 +1,8 @@
 //! A segment, and which of its documents still count.
 
-use super::segment::{Doc, Segment};
+use super::postings::Doc;
+use super::segment::Segment;
+use crate::mutant::{Mutant, planted};
 use crate::slot::{SlotRange, slot_of};
 use std::sync::Arc;
 
@@ -23,10 +25,12 @@ pub(super) struct LiveSegment {
     pub(super) invalid: usize,
     /// Of the texts of its valid documents.
     pub(super) length: u64,
+    /// The [weights](Segment::weights) of its remaining documents, and of all.
+    weights: (u64, u64),
     /// After a split and a merge, an index can have a segment twice, for different slots.
     pub(super) slots: SlotRange,
     /// Whether documents of other slots are still to be removed.
-    pub(super) has_foreign: bool,
+    has_foreign: bool,
 }
 
 impl LiveSegment {
@@ -34,7 +38,9 @@ impl LiveSegment {
         let (mut states, invalid) = (vec![State::Valid; segment.sizes.len()], segment.invalid.len());
         segment.invalid.iter().for_each(|doc| states[usize::from(*doc)] = State::Invalid);
         let (valid, length) = (states.len() - invalid, segment.sizes.iter().map(|size| u64::from(size.length)).sum());
+        let weight = segment.weights.iter().copied().map(u64::from).sum();
         LiveSegment {
+            weights: (weight, weight),
             segment: segment.into(),
             states: states.into(),
             valid,
@@ -47,9 +53,14 @@ impl LiveSegment {
 
     /// Without their removed documents.
     pub(super) fn combine(sources: &[LiveSegment]) -> LiveSegment {
-        LiveSegment::new(Segment::combine(&Vec::from_iter(
-            sources.iter().map(|one| (&*one.segment, one.kept().collect())),
-        )))
+        let kept = Vec::from_iter(sources.iter().map(|one| (&*one.segment, one.kept().collect())));
+        LiveSegment::new(Segment::combine(&kept, sources.iter().map(LiveSegment::document_bytes).sum()))
+    }
+
+    /// The same for fewer slots. [`LiveSegment::remove_foreign`] must follow.
+    pub(super) fn within(&self, slots: SlotRange) -> LiveSegment {
+        let has_foreign = !planted(Mutant::SplitKeepsDocuments);
+        LiveSegment { slots: self.slots.intersection(slots), has_foreign, ..self.clone() }
     }
 
     #[inline]
@@ -80,6 +91,7 @@ impl LiveSegment {
             State::Removed => return,
         }
         self.length -= u64::from(self.segment.sizes[usize::from(doc)].length);
+        self.weights.0 -= u64::from(self.segment.weights[usize::from(doc)]);
         Arc::make_mut(&mut self.states)[usize::from(doc)] = State::Removed;
     }
 
@@ -97,8 +109,16 @@ impl LiveSegment {
     }
 
     /// The share of its remaining documents.
-    pub(super) fn bytes(&self) -> usize {
-        self.segment.bytes * self.len() / self.states.len().max(1) + self.len()
+    pub(super) fn bytes(&self) -> u64 {
+        self.remaining(self.segment.bytes as u64) + self.len() as u64
+    }
+
+    pub(super) fn document_bytes(&self) -> u64 {
+        self.remaining(self.segment.document_bytes)
+    }
+
+    fn remaining(&self, bytes: u64) -> u64 {
+        (u128::from(bytes) * u128::from(self.weights.0) / u128::from(self.weights.1.max(1))) as u64
     }
 
     pub(super) fn weight(&self) -> usize {
@@ -107,6 +127,6 @@ impl LiveSegment {
 
     /// Whether more than a fifth of it is removed.
     pub(super) fn is_sparse(&self) -> bool {
-        self.len() * 5 < self.states.len() * 4
+        self.len() * 5 < self.states.len() * 4 || self.weights.0 * 5 < self.weights.1 * 4
     }
 }

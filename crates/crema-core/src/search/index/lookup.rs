@@ -2,7 +2,7 @@
 
 use super::codes::{Codes, RoundedProbe, Row};
 use super::live::{LiveSegment, State};
-use super::segment::{Doc, Posting};
+use super::postings::{Doc, Posting};
 use crate::operation::failure::Done;
 use crate::operation::work::Work;
 use crate::search::document::Documents;
@@ -125,7 +125,7 @@ impl<'a> Lookup<'a> {
             Condition::Or(parts) => {
                 parts.iter().try_fold(0, |sum, part| Ok(self.estimate(part, work)?.saturating_add(sum)))
             }
-            Condition::Has(terms) => Ok(segment.postings.joined(segment.positions(terms)).len()),
+            Condition::Has(terms) => Ok(segment.postings.lists.joined(segment.positions(terms)).len()),
             _ => Ok(usize::MAX),
         }
     }
@@ -135,10 +135,14 @@ impl<'a> Lookup<'a> {
         let segment = &self.live.segment;
         let positions = segment.positions(terms);
         work.add(
-            2 * Work::LOOKUP + positions.len() + segment.terms.joined(positions.clone()).len() / Work::BYTES_PER_UNIT,
+            2 * Work::LOOKUP
+                + positions.len()
+                + segment.postings.terms.joined(positions.clone()).len() / Work::BYTES_PER_UNIT,
         )?;
         let mut all = Cow::Borrowed(&[][..]);
-        for list in positions.filter(|at| terms.fits(segment.terms.get(*at))).map(|at| segment.postings.get(at)) {
+        for list in
+            positions.filter(|at| terms.fits(segment.postings.terms.get(*at))).map(|at| segment.postings.lists.get(at))
+        {
             match all.is_empty() {
                 true => all = list.into(),
                 false => work.add(list.len()).map(|()| all.to_mut().extend_from_slice(list))?,

@@ -4,26 +4,33 @@
 //!   changed keys --> marked as removed in the old segments --> a new segment --four of one size--> a larger one
 //! ```
 
+mod builder;
 mod codes;
 mod live;
 mod lookup;
 mod nearest;
+mod postings;
 mod segment;
 
 use super::document::{Documents, indexing_work};
 use super::matching::{Finder, Hit, Show};
 use super::score::{Counts, Scoring};
 use super::syntax::query::Query;
+use super::totals::Sizes;
 use crate::mutant::{Mutant, planted};
 use crate::operation::failure::Done;
 use crate::operation::work::Work;
 use crate::slot::SlotRange;
+use crate::store::Table;
 use crate::time::{LogTime, has_expired};
+use builder::Builder;
 use bytes::Bytes;
 use live::{LEAST_WEIGHT, LiveSegment, State};
 use lookup::Lookup;
-use segment::{Builder, Doc, key_hash};
-use std::collections::BTreeMap;
+use postings::Doc;
+use segment::key_hash;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 /// So many segments of one size become one.
 const FAN_IN: usize = 4;
@@ -33,7 +40,32 @@ const MAX_WEIGHT: usize = Doc::MAX as usize * LEAST_WEIGHT;
 const SMALL_WEIGHT: usize = 16 * 1024;
 
 #[derive(Clone, Default)]
-pub(crate) struct Index(Vec<LiveSegment>);
+pub(crate) struct Index {
+    segments: Vec<LiveSegment>,
+    layout: Layout,
+}
+
+/// How an index makes its next segments. No result depends on it.
+#[derive(Clone, Copy)]
+pub(crate) struct Layout {
+    /// See [`Sizes::segment_bytes`].
+    segment_bytes: usize,
+    /// It is secret, so that no text can fill a hash table with collisions.
+    seed: u64,
+}
+
+impl Layout {
+    pub(crate) fn new(sizes: Sizes, table: &Table) -> Layout {
+        Layout { segment_bytes: sizes.segment_bytes, seed: table.hash(0, b"terms") }
+    }
+}
+
+/// For an index that is not kept.
+impl Default for Layout {
+    fn default() -> Layout {
+        Layout { segment_bytes: 1 << 20, seed: 0 }
+    }
+}
 
 /// One segment that can replace others. Searches and updates go on while it is made.
 #[derive(Clone)]
@@ -53,29 +85,36 @@ pub(crate) struct Figures {
 }
 
 impl Index {
+    pub(crate) fn with_layout(self, layout: Layout) -> Index {
+        Index { layout, ..self }
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.segments.is_empty()
+    }
+
     /// Follows the changes of these keys.
     pub(crate) fn update(&mut self, mut keys: Vec<Bytes>, documents: Documents<'_>, work: &mut Work) -> Done {
-        self.0.iter_mut().for_each(|live| live.remove_foreign(documents.definition.filter.db));
-        work.lookups(keys.len() * self.0.len())?;
+        self.segments.iter_mut().for_each(|live| live.remove_foreign(documents.definition.filter.db));
+        work.lookups(keys.len() * self.segments.len())?;
         keys.sort_unstable();
         keys.dedup();
-        let (old, mut builder) = (self.0.len(), Builder::default());
+        let (old, mut builder) = (self.segments.len(), Builder::new(self.layout));
         for key in keys {
             let hash = key_hash(&key);
-            for live in &mut self.0[..old] {
+            for live in &mut self.segments[..old] {
                 live.segment.find(&key, hash).into_iter().for_each(|doc| live.remove(doc));
             }
             let Some(document) = documents.get(&key, work)? else { continue };
             work.add(indexing_work(documents.definition, document.items.item_bytes()))?;
-            let before = builder.bytes;
-            builder.add(&key, &document);
-            work.scratch.hold(builder.bytes - before)?;
-            if builder.bytes.max(builder.len() * LEAST_WEIGHT) >= MAX_WEIGHT / 2 {
-                self.0.push(LiveSegment::new(std::mem::take(&mut builder).finish()));
+            builder.add(&key, &document, &mut work.scratch)?;
+            if builder.is_full() {
+                let full = std::mem::replace(&mut builder, Builder::new(self.layout));
+                self.segments.push(LiveSegment::new(full.finish(documents.definition, &mut work.scratch)));
             }
         }
-        self.0.push(LiveSegment::new(builder.finish()));
-        self.0.retain(|live| live.len() > 0);
+        self.segments.push(LiveSegment::new(builder.finish(documents.definition, &mut work.scratch)));
+        self.segments.retain(|live| live.len() > 0);
         while let Some(sources) = self.crowded(true) {
             self.take(Compaction { result: LiveSegment::combine(&sources), sources });
         }
@@ -84,46 +123,49 @@ impl Index {
 
     /// Small segments, or others, that should become one.
     fn crowded(&self, small: bool) -> Option<Vec<LiveSegment>> {
-        let all = self.0.iter().filter(|live| (live.weight() < SMALL_WEIGHT) == small);
+        let all = self.segments.iter().filter(|live| (live.weight() < SMALL_WEIGHT) == small);
         let mut by_size = BTreeMap::<u32, Vec<&LiveSegment>>::new();
-        for live in all.clone().filter(|live| live.weight() <= MAX_WEIGHT / FAN_IN) {
+        let can_grow = |live: &&LiveSegment| {
+            live.weight() <= MAX_WEIGHT / FAN_IN && live.segment.bytes <= self.layout.segment_bytes / FAN_IN
+        };
+        for live in all.clone().filter(can_grow) {
             by_size.entry(live.weight().ilog(FAN_IN)).or_default().push(live);
         }
         let equal = by_size.values().find_map(|equal| equal.get(..FAN_IN).map(<[_]>::to_vec));
         Some(equal.or_else(|| Some(vec![all.clone().find(|live| live.is_sparse())?]))?.into_iter().cloned().collect())
     }
 
-    /// For [`Index::take`], in this order. This takes long.
-    pub(crate) fn compactions(&self) -> Vec<Compaction> {
-        let (mut rest, mut weight, mut all) = (self.clone(), 0, Vec::new());
-        while let Some(sources) = rest.crowded(false).filter(|_| weight < MAX_WEIGHT / FAN_IN) {
-            weight += sources.iter().map(LiveSegment::weight).sum::<usize>();
-            rest.0.retain(|live| !sources.iter().any(|source| source.is(live)));
-            all.push(Compaction { result: LiveSegment::combine(&sources), sources });
+    /// For [`Index::take`], in this order. This takes long. It adds their bytes to `compacted`, and stops when that is about
+    /// one segment. Also returns whether further ones are due.
+    pub(crate) fn compactions(&self, compacted: &mut usize) -> (Vec<Compaction>, bool) {
+        let (mut rest, mut all) = (self.clone(), Vec::new());
+        while let Some(sources) = rest.crowded(false) {
+            if *compacted >= self.layout.segment_bytes / 2 {
+                return (all, true);
+            }
+            rest.segments.retain(|live| !sources.iter().any(|source| source.is(live)));
+            let result = LiveSegment::combine(&sources);
+            *compacted += result.segment.bytes;
+            all.push(Compaction { result, sources });
         }
-        all
+        (all, false)
     }
 
     /// Takes a compaction of this index at an earlier moment.
     pub(crate) fn take(&mut self, Compaction { sources, mut result }: Compaction) {
         let mut new = result.segment.docs();
         for source in &sources {
-            let now = self.0.iter().position(|live| live.is(source)).map(|at| self.0.remove(at));
+            let now = self.segments.iter().position(|live| live.is(source)).map(|at| self.segments.remove(at));
             let is_removed = |(old, _): &(Doc, Doc)| now.as_ref().is_none_or(|now| now.state(*old) == State::Removed);
             source.kept().zip(&mut new).filter(is_removed).for_each(|(_, new)| result.remove(new));
         }
-        self.0.extend(Some(result).filter(|live| live.len() > 0));
+        self.segments.extend(Some(result).filter(|live| live.len() > 0));
     }
 
     /// Adds what another index has in these slots. An update must follow.
     pub(crate) fn adopt(&mut self, other: &Index, slots: SlotRange) {
-        let has_foreign = !planted(Mutant::SplitKeepsDocuments);
-        let parts = other.0.iter().map(|live| LiveSegment {
-            slots: live.slots.intersection(slots),
-            has_foreign,
-            ..live.clone()
-        });
-        self.0.extend(parts.filter(|live| !live.slots.is_empty()));
+        let parts = other.segments.iter().map(|live| live.within(slots));
+        self.segments.extend(parts.filter(|live| !live.slots.is_empty()));
     }
 
     /// A copy for the time of the documents.
@@ -135,7 +177,7 @@ impl Index {
     /// The keys of the documents that have expired, or have an expired field.
     pub(crate) fn expired(&self, cutoff: LogTime, work: &mut Work) -> Done<Vec<Bytes>> {
         let mut keys = Vec::new();
-        for live in self.0.iter().filter(|_| !planted(Mutant::SearchFindsExpired)) {
+        for live in self.segments.iter().filter(|_| !planted(Mutant::SearchFindsExpired)) {
             let all = &live.segment.expiries;
             let expired = &all[..all.partition_point(|(at, _)| has_expired(*at, cutoff.0))];
             work.add(expired.len() / 8)?;
@@ -148,17 +190,38 @@ impl Index {
 
     /// Its accounted memory. It falls with each removal, and has a share for the removed documents that still take room.
     pub(crate) fn bytes(&self) -> u64 {
-        self.0.iter().map(|live| live.bytes() as u64).sum::<u64>() / 8 * 9
+        self.segments.iter().map(LiveSegment::bytes).sum::<u64>() / 8 * 9
+    }
+
+    /// Of the values of its documents.
+    pub(crate) fn document_bytes(&self) -> u64 {
+        self.segments.iter().map(LiveSegment::document_bytes).sum()
+    }
+
+    /// Of its segments that a later index does without.
+    pub(crate) fn bytes_beside(&self, later: &Index) -> u64 {
+        let kept = BTreeSet::from_iter(later.segments.iter().map(|live| Arc::as_ptr(&live.segment)));
+        let gone = self.segments.iter().filter(|live| !kept.contains(&Arc::as_ptr(&live.segment)));
+        gone.map(|live| live.segment.bytes as u64).sum()
+    }
+
+    /// Without an example.
+    pub(crate) fn sums(&self) -> Figures {
+        let sum = |of: fn(&LiveSegment) -> usize| self.segments.iter().map(of).sum::<usize>() as u64;
+        Figures {
+            documents: sum(|live| live.valid),
+            bytes: self.bytes(),
+            invalid: sum(|live| live.invalid),
+            example: None,
+        }
     }
 
     pub(crate) fn figures(&self, documents: Documents<'_>, work: &mut Work) -> Done<Figures> {
-        let (mut figures, mut lowest) = (Figures { bytes: self.bytes(), ..Figures::default() }, None);
-        for live in &self.0 {
+        let (mut figures, mut lowest) = (self.sums(), None);
+        for live in &self.segments {
             work.add(live.segment.invalid.len())?;
             let invalid = live.segment.invalid.iter().filter(|doc| live.state(**doc) == State::Invalid);
             lowest = invalid.map(|doc| live.segment.key(*doc)).chain(lowest).min();
-            figures.documents += live.valid as u64;
-            figures.invalid += live.invalid as u64;
         }
         if let Some(key) = lowest
             && let Some(document) = documents.get(key, work)?
@@ -173,7 +236,7 @@ impl Index {
 impl Finder for Index {
     fn count(&self, documents: Documents<'_>, query: &Query, work: &mut Work) -> Done<Counts> {
         let mut counts = Counts { with_word: vec![0; query.scored.len()], ..Counts::default() };
-        for live in &self.0 {
+        for live in &self.segments {
             let with_word = query.scored.iter().map(|(terms, _)| Lookup { live, documents }.count(terms, work));
             counts.add(&Counts {
                 documents: live.valid as u64,
@@ -192,14 +255,14 @@ impl Finder for Index {
         work: &mut Work,
         show: Show<'_, 'k>,
     ) -> Done {
-        let matches = self.0.iter().map(|live| Lookup { live, documents }.matches(&query.condition, None, work));
+        let matches = self.segments.iter().map(|live| Lookup { live, documents }.matches(&query.condition, None, work));
         let mut matches = matches.collect::<Done<Vec<_>>>()?;
         let distances = match &query.nearest {
-            Some((count, probe)) => nearest::keep(*count, probe, (&self.0, &mut matches), documents, work)?,
+            Some((count, probe)) => nearest::keep(*count, probe, (&self.segments, &mut matches), documents, work)?,
             None => Vec::new(),
         };
         let mut distances = distances.into_iter();
-        for (live, docs) in self.0.iter().zip(matches).filter(|(_, docs)| !docs.is_empty()) {
+        for (live, docs) in self.segments.iter().zip(matches).filter(|(_, docs)| !docs.is_empty()) {
             for (doc, score) in docs.iter().zip(Lookup { live, documents }.scores(&docs, query, scoring, work)?) {
                 show(Hit { key: live.segment.key(*doc), score, distance: distances.next().unwrap_or(0.0) }, work)?;
             }

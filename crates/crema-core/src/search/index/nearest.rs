@@ -3,11 +3,14 @@
 //! ```text
 //!   matches --HNSW: the best sketches--> candidates --codes--> lower bounds --floats, until the next bound is too far--> result
 //! ```
+//!
+//! In a tight cluster, all sketches are alike. Then near vectors are found late among the candidates, and others are
+//! probably missing. So the search begins again, with all matches.
 
 use super::codes::{Codes, RoundedProbe, Row, cosines};
 use super::live::LiveSegment;
 use super::lookup::rows_of;
-use super::segment::Doc;
+use super::postings::Doc;
 use crate::operation::failure::Done;
 use crate::operation::work::Work;
 use crate::search::best::Best;
@@ -15,19 +18,40 @@ use crate::search::document::Documents;
 use crate::search::syntax::query::Probe;
 use crate::search::value::ordered;
 use std::cmp::Reverse;
-use std::collections::BinaryHeap;
+use std::collections::{BTreeSet, BinaryHeap};
 
 /// Sketches choose so many candidates, and more for each neighbour, or for each step of EF_RUNTIME.
 const LEAST_CANDIDATES: usize = 1000;
 const CANDIDATES_PER_NEIGHBOUR: usize = 50;
 /// They must leave out all but this part of the matches. Otherwise the search is exact.
 const LEAST_GAIN: usize = 4;
+/// At least so many nearest candidates show whether the sketches were right.
+const LEAST_WITNESSES: usize = 10;
+/// They were not, if they have put one of so many witnesses into the worse half of the candidates.
+const WITNESSES_PER_DOUBT: usize = 20;
+/// Floats are read whenever about so many bounds have come together.
+const BOUNDS_AT_ONCE: usize = 32 * 1024;
+
+/// The position of a segment, and a document in it.
+type Place = (u32, Doc);
 
 struct Candidates<'a> {
     /// The position of their segment.
-    segment: usize,
+    segment: u32,
     codes: &'a Codes,
     rows: Vec<Row>,
+}
+
+impl Candidates<'_> {
+    fn place(&self, row: Row) -> Place {
+        (self.segment, self.codes.docs[usize::from(row)])
+    }
+}
+
+/// What sketches have chosen.
+struct Choice<'a> {
+    all: Vec<Candidates<'a>>,
+    worse_half: BTreeSet<Place>,
 }
 
 /// Leaves so many in the matches of the segments. Returns their distances, in that order.
@@ -38,59 +62,85 @@ pub(super) fn keep(
     documents: Documents<'_>,
     work: &mut Work,
 ) -> Done<Vec<f64>> {
-    let candidates = |(segment, docs): (usize, Vec<Doc>)| {
-        let codes = segments[segment].segment.vectors.get(&probe.field)?;
+    let candidates = |(segment, docs): (u32, Vec<Doc>)| {
+        let codes = segments[segment as usize].segment.vectors.get(&probe.field)?;
         Some(Candidates { segment, codes, rows: rows_of(codes, docs) })
     };
-    let mut all = Vec::from_iter(matches.iter_mut().map(std::mem::take).enumerate().filter_map(candidates));
+    let all = Vec::from_iter((0..).zip(matches.iter_mut().map(std::mem::take)).filter_map(candidates));
     let wanted =
         count.max(probe.space.ef_runtime).saturating_mul(CANDIDATES_PER_NEIGHBOUR).saturating_add(LEAST_CANDIDATES);
-    choose(wanted, probe, &mut all, work)?;
-
-    let rows = all.iter().map(|some| some.rows.len()).sum();
-    work.add(all.first().map_or(0, |some| rows * some.codes.work()))?;
-    work.scratch.hold(rows * 16)?;
-    let (rounded, mut bounds) = (RoundedProbe::of(probe), Vec::with_capacity(rows));
-    for Candidates { segment, codes, rows } in &all {
-        let place = |row: Row| (*segment as u32, codes.docs[usize::from(row)]);
-        codes.lower_bounds(&rounded, rows, |row, least| bounds.push(Reverse((ordered(least), place(row)))));
+    let mut trusted = None;
+    if let Some(Choice { all, worse_half }) = choose(wanted, probe, &all, work)? {
+        let witnesses = nearest(count.max(LEAST_WITNESSES), probe, (segments, &all), documents, work)?;
+        let late = witnesses.iter().filter(|(place, _)| worse_half.contains(place)).count();
+        trusted = (late * WITNESSES_PER_DOUBT < witnesses.len()).then_some(witnesses);
     }
-
-    let (mut bounds, mut nearest) = (BinaryHeap::from(bounds), BinaryHeap::new());
-    while let Some(Reverse((least, place @ (segment, doc)))) = bounds.pop()
-        && (nearest.len() < count || nearest.peek().is_some_and(|(farthest, _, _, _)| least <= *farthest))
-    {
-        let key = segments[segment as usize].segment.key(doc);
-        if let Some(document) = documents.get(key, work)?
-            && let Some(distance) = document.distance(probe, work)?
-        {
-            nearest.push((ordered(distance), key, place, distance.to_bits()));
-        }
-        if nearest.len() > count {
-            nearest.pop();
-        }
-    }
-    let mut nearest = Vec::from_iter(nearest.into_iter().map(|(.., place, distance)| (place, distance)));
-    nearest.sort_unstable();
-    nearest.iter().for_each(|((segment, doc), _)| matches[*segment as usize].push(*doc));
-    Ok(nearest.into_iter().map(|(_, distance)| f64::from_bits(distance)).collect())
+    let mut found = trusted.map_or_else(|| nearest(count, probe, (segments, &all), documents, work), Ok)?;
+    found.truncate(count);
+    found.sort_unstable_by_key(|(place, _)| *place);
+    found.iter().for_each(|((segment, doc), _)| matches[*segment as usize].push(*doc));
+    Ok(found.into_iter().map(|(_, distance)| distance).collect())
 }
 
-/// Of the rows with sketches, leaves the `wanted` best.
-fn choose(wanted: usize, probe: &Probe, all: &mut [Candidates<'_>], work: &mut Work) -> Done {
+/// Exactly the nearest candidates, ascending by their distances.
+fn nearest(
+    count: usize,
+    probe: &Probe,
+    (segments, all): (&[LiveSegment], &[Candidates<'_>]),
+    documents: Documents<'_>,
+    work: &mut Work,
+) -> Done<Vec<(Place, f64)>> {
+    let (rounded, mut bounds, mut nearest) = (RoundedProbe::of(probe), Vec::new(), BinaryHeap::new());
+    // A vector with a higher bound is too far.
+    let mut limit = u64::MAX;
+    for (position, some) in all.iter().enumerate() {
+        work.add(some.rows.len() * some.codes.work())?;
+        some.codes.lower_bounds(&rounded, &some.rows, |row, least| {
+            bounds.extend(
+                Some(ordered(least)).filter(|least| *least <= limit).map(|least| Reverse((least, some.place(row)))),
+            );
+        });
+        if bounds.len() < BOUNDS_AT_ONCE && position + 1 < all.len() {
+            continue;
+        }
+        let mut lowest = BinaryHeap::from(std::mem::take(&mut bounds));
+        while let Some(Reverse((_, place @ (segment, doc)))) =
+            lowest.pop().filter(|next| next.0.0 <= limit && count > 0)
+        {
+            let key = segments[segment as usize].segment.key(doc);
+            if let Some(document) = documents.get(key, work)?
+                && let Some(distance) = document.distance(probe, work)?
+            {
+                nearest.push((ordered(distance), key, place, distance.to_bits()));
+            }
+            if nearest.len() > count {
+                nearest.pop();
+            }
+            limit = nearest.peek().filter(|_| nearest.len() == count).map_or(limit, |(farthest, ..)| *farthest);
+        }
+    }
+    Ok(nearest.into_sorted_vec().into_iter().map(|(.., place, distance)| (place, f64::from_bits(distance))).collect())
+}
+
+/// The `wanted` best of the rows with sketches, and all other rows. `None` if that would gain too little.
+fn choose<'a>(wanted: usize, probe: &Probe, all: &[Candidates<'a>], work: &mut Work) -> Done<Option<Choice<'a>>> {
     let sketched: usize = all.iter().filter(|some| some.codes.sketches.is_some()).map(|some| some.rows.len()).sum();
     if sketched / LEAST_GAIN < wanted {
-        return Ok(());
+        return Ok(None);
     }
     work.add(sketched * probe.vector.len() / 512)?;
-    let (cosines, mut best) = (cosines(probe.vector.len()), Best::new(wanted));
-    for (position, Candidates { codes, rows, .. }) in all.iter_mut().enumerate() {
-        let Some(sketches) = &codes.sketches else { continue };
-        sketches.estimates(probe, &cosines, &std::mem::take(rows), |row, estimate| {
+    let (cosines, mut best, mut chosen) = (cosines(probe.vector.len()), Best::new(wanted), Vec::new());
+    for (position, some) in all.iter().enumerate() {
+        let rows = if some.codes.sketches.is_some() { Vec::new() } else { some.rows.clone() };
+        chosen.push(Candidates { rows, ..*some });
+        let Some(sketches) = &some.codes.sketches else { continue };
+        sketches.estimates(probe, &cosines, &some.rows, |row, estimate| {
             best.push((ordered(estimate.into()), estimate.to_bits()), (position as u32, row), drop);
             best.limit().map_or(f32::INFINITY, |(_, bits)| f32::from_bits(*bits).min(f32::INFINITY))
         });
     }
-    best.finish().into_iter().for_each(|(_, (position, row))| all[position as usize].rows.push(row));
-    Ok(())
+    let best = Vec::from_iter(best.finish().into_iter().map(|(_, (position, row))| (position as usize, row)));
+    best.iter().for_each(|(position, row)| chosen[*position].rows.push(*row));
+    let worse_half = best[best.len() / 2..].iter().map(|(position, row)| all[*position].place(*row)).collect();
+    Ok(Some(Choice { all: chosen, worse_half }))
 }

@@ -14,6 +14,9 @@ use bytes::Bytes;
 use std::sync::Arc;
 
 pub(crate) const MAX_WEIGHT: f64 = 1e6;
+/// For [`Definition::bytes`]. A path and a prefix count like a field.
+const INDEX_BYTES: usize = 1280;
+const FIELD_BYTES: usize = 192;
 
 pub(crate) struct Definition {
     /// The arguments behind the name.
@@ -23,6 +26,8 @@ pub(crate) struct Definition {
     pub(crate) score: f64,
     pub(crate) stop_words: StopWords,
     pub(crate) fields: Vec<Field>,
+    /// About the memory of an empty index in one replica.
+    pub(crate) bytes: u64,
 }
 
 /// The position of a field in its definition.
@@ -144,7 +149,11 @@ impl Definition {
         if fields.is_empty() {
             return Err(error("Fields arguments are missing"));
         }
-        Ok(Definition { source: source.clone(), filter, score, stop_words, fields })
+        let (paths, text) = (fields.iter().flat_map(|field| &field.path).count(), words.iter().map(|word| word.len()));
+        let bytes =
+            (INDEX_BYTES + FIELD_BYTES * (fields.len() + paths + filter.prefixes.len()) + text.sum::<usize>()) as u64;
+        fields.shrink_to_fit();
+        Ok(Definition { source: source.clone(), filter, score, stop_words, fields, bytes })
     }
 
     /// Whether it has these arguments.

@@ -25,8 +25,8 @@ use std::rc::Rc;
 
 /// They only separate words.
 const IGNORED: &[u8] = b"#&+,./<>?^`";
-/// About the memory of the conditions of one word or tag.
-const OPERAND_BYTES: usize = 256;
+/// About the memory of one condition, or of one word that is scored, beside its text.
+const OPERAND_BYTES: usize = 192;
 
 struct Parser<'p> {
     rest: &'p [u8],
@@ -197,6 +197,7 @@ impl<'p> Parser<'p> {
             }
             (_, _, behind) => vec![Terms::pattern(Class::Word, (before, word, behind), fields)],
         };
+        self.work.scratch.hold(2 * all.iter().map(|terms| OPERAND_BYTES + 2 * terms.range.end.len()).sum::<usize>())?;
         self.query.scored.extend(all.iter().map(|terms| (terms.clone(), 1.0)));
         Ok(Some(Condition::Or(all.into_iter().map(Condition::Has).collect())))
     }
@@ -214,7 +215,8 @@ impl<'p> Parser<'p> {
             return Ok(Some(Condition::Has(Terms::pattern(Class::Word, (false, prefix, true), fields))));
         }
         let words = text::words(quoted, &self.definition.stop_words);
-        let words = words.map(|word| self.count(word.len()).map(|()| word)).collect::<Done<Vec<_>>>()?;
+        let words =
+            words.map(|word| self.count(OPERAND_BYTES + 2 * word.len()).map(|()| word)).collect::<Done<Vec<_>>>()?;
         self.query.scored.extend(words.iter().map(|word| (terms(word), 1.0)));
         Ok(Some(match &words[..] {
             [] => NOTHING,
@@ -535,7 +537,7 @@ impl<'p> Parser<'p> {
 
     /// Counts an operand with a text of so many bytes.
     fn count(&mut self, bytes: usize) -> Done {
-        self.work.scratch.hold(OPERAND_BYTES + 8 * bytes)?;
+        self.work.scratch.hold(OPERAND_BYTES + 2 * bytes)?;
         self.work.add(4 * Work::LOOKUP + self.definition.fields.len() + bytes / 8)
     }
 

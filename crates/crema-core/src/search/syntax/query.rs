@@ -35,6 +35,11 @@ impl Class {
         self.term(&ordered(number).to_be_bytes())
     }
 
+    /// `None` unless the term is a word with another stem.
+    pub(crate) fn stem_of(term: &[u8]) -> Option<Vec<u8>> {
+        Class::is_word(term).then(|| Some(Class::Stem.term(&crate::search::text::stem(&term[HEAD_BYTES..])?)))?
+    }
+
     pub(crate) fn is_word(term: &[u8]) -> bool {
         term[0] == 0
     }

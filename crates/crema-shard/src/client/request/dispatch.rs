@@ -21,6 +21,7 @@ use crate::effect::{ClientResult, Completion, Destination, Refusal, Requester, S
 use crate::input::{ClientRequest, ConnId, Target, Token};
 use crate::memory::Account;
 use crate::memory::has_spare_room;
+use crate::message::ASKED_AT_ONCE;
 use crate::message::NodeRequest;
 use crate::slot_map::SlotMap;
 use bytes::Bytes;
@@ -28,8 +29,9 @@ use crema_core::limits::PLAIN_OPS;
 use crema_core::mutant::{Mutant, planted};
 use crema_core::operation::blocking::Block;
 use crema_core::operation::cross_shard::CrossShard;
+use crema_core::search::{OpenSearches, Rounds};
+use crema_core::slots_of;
 use crema_core::{Epoch, IdMap, MonoTime, Op, OpsRef, Reply, Run, ShardId, Slot, SlotRange, encode_ops};
-use crema_core::{search::Rounds, slots_of};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::num::NonZeroU64;
 use std::sync::Arc;
@@ -47,6 +49,8 @@ pub struct Dispatcher {
     unsent: VecDeque<Routed>,
     done: Vec<Completion>,
     last_number: u64,
+    /// Whether a search has had a pin since the last [`Dispatcher::open_searches`].
+    has_pins: bool,
     /// Distinguishes its searches from those of other processes.
     process: u64,
     cluster_version: u32,
@@ -316,6 +320,18 @@ impl Dispatcher {
             late.extend(held.parts.extract_if(.., |part| part.request.deadline <= now));
         }
         late.into_iter().for_each(|part| self.refuse(part, Refusal::WrongShard));
+    }
+
+    /// For the leaders with pins. `None` unless an open search has asked for one, or one has since the last call.
+    pub(crate) fn open_searches(&mut self) -> Option<OpenSearches> {
+        std::mem::take(&mut self.has_pins).then_some(())?;
+        let status = |whole: &Whole| if let Kind::Index(rounds) = &whole.kind { Some(rounds.status()) } else { None };
+        let mut open = Vec::from_iter(self.wholes.values().filter_map(status));
+        open.sort_unstable();
+        self.has_pins = open.iter().any(|(_, has_pin)| *has_pin);
+        let listed_until = open.get(ASKED_AT_ONCE).map_or(self.last_number, |(number, _)| number - 1);
+        let numbers = open.into_iter().take(ASKED_AT_ONCE).map(|(number, _)| number).collect();
+        Some(OpenSearches { process: self.process, listed_until, numbers })
     }
 
     /// Forgets the requests of the connection.
@@ -674,6 +690,7 @@ impl Dispatcher {
             }
             _ => whole.next_round().map(|(target, ops)| {
                 let role = if let Target::Slot(_) = target { Role::Atomic } else { Role::Share(vec![0]) };
+                self.has_pins |= matches!(role, Role::Atomic);
                 part.next(target, ops, role)
             }),
         };

@@ -1,0 +1,84 @@
+//! Sums over the indexers of one replica, so that no tick has to visit thousands of them.
+
+use super::indexer::Indexer;
+use std::collections::VecDeque;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+
+/// What the memory of its node allows the indexes of one replica.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Sizes {
+    /// Of the documents in one upkeep, or in one step of a build.
+    pub batch_bytes: u64,
+    /// Of one segment, unless one document needs more.
+    pub segment_bytes: usize,
+    /// The scratch memory of one search, beside its reply.
+    pub scratch_bytes: u64,
+}
+
+/// For a node without a limit.
+impl Default for Sizes {
+    fn default() -> Sizes {
+        Sizes { batch_bytes: 16 << 20, segment_bytes: 32 << 20, scratch_bytes: 1 << 30 }
+    }
+}
+
+/// The figures of one indexer, or their sums.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Share {
+    /// Its memory when it has indexed all changes, as far as that can be guessed.
+    pub(super) bytes: u64,
+    /// Of the changed documents that no upkeep has taken.
+    pub(super) waiting_bytes: u64,
+    /// These count indexers.
+    pub(super) rebuilding: u64,
+    pub(super) with_found: u64,
+    pub(super) busy: u64,
+    /// If it needs an upkeep: whether that is for its build.
+    pub(super) due: Option<bool>,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Totals(Mutex<State>);
+
+#[derive(Debug, Default)]
+struct State {
+    sums: Share,
+    sizes: Sizes,
+    /// By [`Share::due`]. An indexer can be due no more.
+    due: [VecDeque<Weak<Indexer>>; 2],
+}
+
+impl Totals {
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn replace(&self, old: Share, new: Share, indexer: &Arc<Indexer>) {
+        let State { sums, due, .. } = &mut *self.state();
+        sums.bytes = sums.bytes - old.bytes + new.bytes;
+        sums.waiting_bytes = sums.waiting_bytes - old.waiting_bytes + new.waiting_bytes;
+        sums.rebuilding = sums.rebuilding - old.rebuilding + new.rebuilding;
+        sums.with_found = sums.with_found - old.with_found + new.with_found;
+        sums.busy = sums.busy - old.busy + new.busy;
+        if let Some(is_build) = new.due.filter(|_| new.due != old.due) {
+            due[usize::from(is_build)].push_back(Arc::downgrade(indexer));
+        }
+    }
+
+    pub(super) fn sums(&self) -> Share {
+        self.state().sums
+    }
+
+    /// The one that has waited longest.
+    pub(super) fn next_due(&self, is_build: bool) -> Option<Arc<Indexer>> {
+        std::iter::from_fn(|| self.state().due[usize::from(is_build)].pop_front()).find_map(|one| one.upgrade())
+    }
+
+    pub(super) fn sizes(&self) -> Sizes {
+        self.state().sizes
+    }
+
+    pub(super) fn set_sizes(&self, sizes: Sizes) {
+        self.state().sizes = sizes;
+    }
+}
