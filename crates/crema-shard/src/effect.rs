@@ -454,6 +454,8 @@ pub struct HostWork {
     pub(crate) has_short_log: bool,
     /// A replica has applied a split or a merge, or can soon.
     pub(crate) has_split: bool,
+    /// The writes of these shards wait for their indexers.
+    pub(crate) paced: Vec<ShardId>,
 }
 
 /// Everything that a [`crate::Host`] wants done. Order matters only within a list. Effects that depend on a batch wait

@@ -286,8 +286,8 @@ fn the_oldest_search_fails_when_old_values_exceed_their_limit() {
         (rounds, read, text(&shards.scan(&words("ft.search i *"))))
     });
     let indexes = &shards.all[0].0.indexes;
-    assert!(indexes.old_bytes() > 18_000);
-    indexes.limit_old_bytes(indexes.old_bytes() - 1, &mut Vec::new());
+    assert!(indexes.old_bytes_of_searches() > 18_000);
+    indexes.limit_old_bytes(indexes.old_bytes_of_searches() - 1, &mut Vec::new());
     for (n, (mut rounds, read, expected)) in reads.into_iter().enumerate() {
         let ReadResult::Reply(part) = read.run(usize::MAX, usize::MAX) else { panic!("no reply") };
         let reply = text(&resp(&match rounds.take(vec![part]) {
@@ -381,4 +381,30 @@ fn the_only_shard_finds_a_late_page_itself() {
     shards.run(&words("ft.create i schema n numeric"));
     assert_eq!(text(&shards.run(&words("ft.search i * sortby n limit 8900 2"))), "9000 d8900 n 8900 d8901 n 8901");
     assert!(shards.largest_round < 200, "{} bytes", shards.largest_round);
+}
+
+#[test]
+fn long_sort_values_and_rows_outside_of_the_result_fail_no_search() {
+    let (mut shards, rng) = (Shards::default(), &mut Rng::new(1));
+    let mut write = |i| format!("hset d{i} t {:03000} v {}", i * 7 % 2_000, vector(rng));
+    (0..2_000).for_each(|i| _ = shards.run(&words(&write(i))));
+    shards.run(&words("hset near n 2 v AAA?AAB?AAC?"));
+    shards.run(&words("ft.create i schema t tag n numeric v vector flat 6 type float32 dim 3 distance_metric l2"));
+    let lines = [
+        "ft.search i * sortby t limit 1500 3 nocontent",
+        "ft.search i * sortby t limit 300 200 nocontent",
+        "ft.aggregate i *=>[KNN\t1\t@v\t$v] load 1 @n apply @n*2 as m params 2 v AAA?AAB?AAC? dialect 2",
+    ];
+    let expected = lines.map(|line| shards.scan(&words(line)));
+    for slot in [5_000, 9_000] {
+        shards
+            .all
+            .iter()
+            .for_each(|(one, _)| one.indexes.set_sizes(search::Sizes { scratch_bytes: 2 << 20, ..Default::default() }));
+        for (line, expected) in lines.iter().zip(&expected) {
+            assert_eq!((text(&shards.run(&words(line))), expected[0]), (text(expected), b'*'), "{line}");
+            assert!(shards.largest_round < 1 << 20, "{line}: {} bytes", shards.largest_round);
+        }
+        shards.split(Slot(slot));
+    }
 }

@@ -133,9 +133,18 @@ fn searches_go_on_through_a_rolling_restart() {
     let mut cluster = Cluster::ready_keeping(Keeps::Disk, 3, 4, &[]).unwrap();
     let addrs = [1, 2, 3].map(|node| cluster.addr(node, Use::Redis));
     let mut client = connect(&cluster, 1);
-    assert_eq!(client.call(CREATE).unwrap(), Value::ok());
     Field::Text.write(&mut client, 0..25_000, (0, 150)).unwrap();
-    dialogue(&mut client, &format!("{COUNT} -> [25000]"));
+    assert_eq!(client.call(CREATE).unwrap(), Value::ok());
+    let is_built = |node| {
+        let (_, metrics) = http::get(cluster.addr(node, Use::Http), "/metrics")?;
+        let has = |line: &str| metrics.lines().any(|own| own == line || own.strip_suffix(".0") == Some(line));
+        if has("crema_index_builds_left 0") && !has("crema_index_bytes 0") {
+            Ok(())
+        } else {
+            Err(Failure::new("it builds"))
+        }
+    };
+    eventually("the first build", PATIENCE, || (1..=3).try_for_each(is_built)).unwrap();
     let (has_ended, answered) = (AtomicBool::new(false), AtomicU64::new(0));
     let search = || {
         // A stopping node ends its connections.

@@ -22,10 +22,22 @@ impl<K: Ord, V> Best<K, V> {
     pub(crate) fn push(&mut self, key: K, value: V, dropped: impl FnMut((K, V))) {
         self.items.push((key, value));
         if self.items.len() / 2 > self.wanted {
-            self.items.select_nth_unstable_by(self.wanted, |a, b| a.0.cmp(&b.0));
-            self.items.drain(self.wanted + 1..).for_each(dropped);
-            self.has_limit = true;
+            self.cut(dropped);
         }
+    }
+
+    /// From now on, it wants only half of its present items, but no fewer than `least`.
+    pub(crate) fn halve(&mut self, least: usize, dropped: impl FnMut((K, V))) {
+        if self.items.len() / 2 >= least {
+            self.wanted = self.wanted.min(self.items.len() / 2);
+            self.cut(dropped);
+        }
+    }
+
+    fn cut(&mut self, dropped: impl FnMut((K, V))) {
+        self.items.select_nth_unstable_by(self.wanted, |a, b| a.0.cmp(&b.0));
+        self.items.drain(self.wanted + 1..).for_each(dropped);
+        self.has_limit = true;
     }
 
     /// Ascending.

@@ -83,6 +83,7 @@ impl Builds {
             next: Some(cursor),
             most_bytes,
             found: BTreeMap::new(),
+            has_failed: false,
         })
     }
 }
@@ -96,11 +97,17 @@ pub(super) struct Step {
     most_bytes: u64,
     /// By the position of their indexer.
     found: BTreeMap<usize, Changes>,
+    has_failed: bool,
 }
 
 impl Step {
     /// This takes long.
     pub(super) fn run(&mut self) {
+        // Otherwise the builds of this replica would never go on.
+        self.has_failed = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| self.find())).is_err();
+    }
+
+    fn find(&mut self) {
         let Pass { db, indexers, by_prefix, .. } = &*self.pass;
         let by_prefix = by_prefix.get_or_init(|| {
             let mut all = Prefixes::default();
@@ -115,9 +122,9 @@ impl Step {
                 return;
             };
             for (key, position) in page.keys.iter().flat_map(|key| by_prefix.of_key(key).map(move |at| (key, *at))) {
-                let definition = &indexers[position].definition;
+                let Indexer { definition, history, .. } = &*indexers[position];
                 let size = |key| self.table.look(key, Access::Peek, |entry| definition.filter.bytes_of(entry));
-                if let Some(new_bytes @ 1..) = KeyRef::new(*db, key).map(size) {
+                if let Some(new_bytes @ 1..) = KeyRef::new(*db, key).filter(|_| !history.is_closed()).map(size) {
                     let found = self.found.entry(position).or_default();
                     let before = found.sums.bytes;
                     found.add(key.clone(), Change { old_bytes: 0, new_bytes }, definition);
@@ -129,7 +136,8 @@ impl Step {
     }
 
     pub(super) fn settle(self) -> Garbage {
-        let Step { builds, pass, table, next, found, .. } = self;
+        let Step { builds, pass, table, next, found, has_failed, .. } = self;
+        pass.indexers.iter().take_while(|_| has_failed).for_each(Indexer::fail);
         found.into_iter().for_each(|(position, keys)| pass.indexers[position].add_found(keys));
         pass.indexers.iter().take_while(|_| next.is_none()).for_each(Indexer::end_build);
         let mut state = builds.state();

@@ -1,4 +1,5 @@
-//! Adds floats without rounding, so that no sum depends on the order of its rows, or on the layout of the shards.
+//! Adds floats without rounding, so that no sum depends on the order of its rows, or on the layout of the shards,
+//! unless it overflows.
 //! The method is Shewchuk's (*Adaptive Precision Floating-Point Arithmetic*, 1997).
 
 use serde::{Deserialize, Serialize};
@@ -31,8 +32,20 @@ impl ExactSum {
         self.parts.iter().copied().chain([self.beyond])
     }
 
+    /// The nearest float.
     pub(super) fn value(&self) -> f64 {
-        self.numbers().fold(0.0, |sum, number| sum + number)
+        let (mut rest, mut sum) = (self.parts.iter().rev().filter(|part| **part != 0.0), 0.0);
+        while let Some(part) = rest.next() {
+            let lost = part - ((sum + part) - sum);
+            sum += part;
+            if lost != 0.0 {
+                // Half-way between two floats, the smaller parts decide.
+                let (other, leans) = (sum + 2.0 * lost, rest.next().is_some_and(|next| next.signum() == lost.signum()));
+                sum = if leans && other - sum == 2.0 * lost { other } else { sum };
+                break;
+            }
+        }
+        sum + self.beyond
     }
 }
 
@@ -49,6 +62,7 @@ mod tests {
         };
         assert_eq!([sum(&[1e100, 1.0, -1e100]), sum(&[0.1; 10]), sum(&[])], [1.0, 1.0, 0.0]);
         assert_eq!([sum(&[1.0, f64::INFINITY, 2.0]), sum(&[f64::MAX, f64::MAX, 1.0])], [f64::INFINITY; 2]);
+        assert_eq!([sum(&[1e-16, 2.0, 1e16, -1.0]), sum(&[-1.0, 1e-16, 2.0, 1e16])], [1e16 + 2.0; 2]);
         assert!(sum(&[f64::INFINITY, f64::NEG_INFINITY]).is_nan());
     }
 }

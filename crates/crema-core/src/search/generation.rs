@@ -51,7 +51,7 @@ impl Generation {
             .get_or_init(|| {
                 let Recipe { parent, compactions, keys, moment, layout } = self.recipe().take()?;
                 let keys = keys.iter().flat_map(|some| some.keys().cloned()).collect();
-                let mut index = parent.compute(definition)?.clone().with_layout(layout);
+                let mut index = parent.compute(definition)?.clone().with_layout(layout).at(moment.number());
                 compactions.into_iter().for_each(|compaction| index.take(compaction));
                 let load = &|key: &[u8]| if moment.is_lost() { None } else { moment.get(key) };
                 // Each search drops what has expired at its own time.

@@ -10,7 +10,7 @@ use super::changes::{Change, Changes, Sums};
 use super::generation::{Generation, Recipe};
 use super::index::{Compaction, Figures, Index, Layout};
 use super::syntax::definition::Definition;
-use super::totals::{Share, Totals};
+use super::totals::{Share, Sizes, Totals};
 use crate::collection::Garbage;
 use crate::extras::shared_map::SharedMap;
 use crate::ids::LogIndex;
@@ -156,6 +156,16 @@ impl Indexer {
         self.change(|_| {});
     }
 
+    /// After a panic. Jobs then answer its searches, each with an index of its own, until a split or a merge builds it again.
+    pub(super) fn fail(self: &Arc<Self>) {
+        self.history.close();
+        self.change(|state| state.stage = Stage::Rebuilding);
+    }
+
+    pub(super) fn sizes(&self) -> Sizes {
+        self.totals.sizes()
+    }
+
     pub(super) fn note(self: &Arc<Self>, Edited { key, old_bytes, .. }: Edited, table: &TableWriter) {
         let filter = &self.definition.filter;
         let size = |key| table.table().look(key, Access::Peek, |entry| filter.bytes_of(entry));
@@ -179,7 +189,9 @@ impl Indexer {
 
     /// Its build has found all keys.
     pub(super) fn end_build(self: &Arc<Self>) {
-        self.change(|state| state.stage = Stage::Built);
+        if !self.history.is_closed() {
+            self.change(|state| state.stage = Stage::Built);
+        }
     }
 
     /// Open keys with more than `most_bytes` stay open.
@@ -257,6 +269,7 @@ impl State {
         let is_due = !self.has_upkeep && (has_work || self.is_untidy || !self.found.is_empty());
         Share {
             bytes: definition.bytes + index.saturating_add_signed(coming as i64),
+            definition_bytes: definition.bytes,
             waiting_bytes: self.open.sums.bytes + self.sealed_sums.bytes,
             rebuilding: u64::from(self.stage == Stage::Rebuilding),
             with_found: u64::from(!self.found.is_empty()),
@@ -315,8 +328,7 @@ impl Updated {
     pub(super) fn settle(self) -> Garbage {
         let Updated { update, index, compactions, is_untidy } = self;
         if index.is_none() {
-            // Jobs then answer its searches, each with an index of its own.
-            update.indexer.history.close();
+            update.indexer.fail();
         }
         let index = index.unwrap_or_default();
         let old = update.indexer.change(|state| {
@@ -325,7 +337,7 @@ impl Updated {
                 ((index.bytes(), index.document_bytes()), state.growth - update.growth);
             state.is_untidy = is_untidy;
             state.compactions.extend(compactions);
-            update.indexer.history.count_for_searches(state.settled.bytes_beside(&index));
+            state.settled.beside(&index).into_iter().for_each(|gone| update.indexer.history.count_for_searches(gone));
             (std::mem::replace(&mut state.settled, index), Vec::from_iter(state.sealed.drain(..update.sealed)))
         });
         Arc::new((old, update))

@@ -49,6 +49,7 @@ impl Indexes {
         former: &[(Indexers, SlotRange)],
     ) -> Indexes {
         let mut indexes = Indexes::default();
+        former.iter().flat_map(|(all, _)| all.values().take(1)).for_each(|old| indexes.set_sizes(old.sizes()));
         table.histories = Default::default();
         (indexes.definitions, indexes.defined_at) = (definitions.clone(), table.versions.at);
         for (id, source) in definitions.iter() {
@@ -182,7 +183,12 @@ impl Indexes {
         self.old_values.bytes()
     }
 
-    /// Lets the oldest searches fail, until so many [`Indexes::old_bytes`] are enough.
+    /// The part of them that searches keep.
+    pub fn old_bytes_of_searches(&self) -> u64 {
+        self.old_values.bytes_of_searches()
+    }
+
+    /// Lets the oldest searches fail, until so many [`Indexes::old_bytes_of_searches`] are enough.
     pub fn limit_old_bytes(&self, most: u64, garbage: &mut Vec<Garbage>) {
         self.old_values.limit(most, garbage);
     }
@@ -206,7 +212,7 @@ impl Indexes {
 
     /// Each one that is taken must run, and be settled. Those for `builds` read all keys, and the others only changed ones.
     pub fn begin_upkeeps(&self, table: &Arc<Table>, builds: bool) -> impl Iterator<Item = Upkeep> {
-        let may_find_more = builds && self.totals.sums().with_found == 0;
+        let may_find_more = builds && !self.has_found_keys();
         let step = may_find_more.then(|| self.builds.begin_step(table, self.totals.sizes().batch_bytes)).flatten();
         let due = std::iter::from_fn(move || self.totals.next_due(builds));
         let updates = due.filter_map(move |indexer| indexer.begin_upkeep(table, builds)).map(Kind::Update);
@@ -218,9 +224,19 @@ impl Indexes {
         if self.is_empty() { 0 } else { self.totals.sums().bytes }
     }
 
+    /// The part of it that stays without documents.
+    pub fn definition_bytes(&self) -> u64 {
+        if self.is_empty() { 0 } else { self.totals.sums().definition_bytes }
+    }
+
+    /// Whether a step of a build has found keys. No change of their index goes on before their upkeep.
+    pub fn has_found_keys(&self) -> bool {
+        self.totals.sums().with_found > 0
+    }
+
     /// Of the changed documents that wait for an upkeep.
     pub fn waiting_bytes(&self) -> u64 {
-        self.totals.sums().waiting_bytes
+        if self.is_empty() { 0 } else { self.totals.sums().waiting_bytes }
     }
 
     /// Call this with each tick. `paces_writes`: it leads, and has applied the entries of earlier leaders.
@@ -240,8 +256,13 @@ impl Indexes {
         !self.is_empty() && self.waiting_bytes() > self.inherited_bytes + self.totals.sizes().batch_bytes
     }
 
-    /// Whether searches would wait here, but not at a replica that has run for long.
+    /// Whether searches would wait here.
     pub fn lags(&self) -> bool {
+        self.builds.is_busy() || self.lags_alone()
+    }
+
+    /// The same, but not at a replica that has run for long.
+    pub fn lags_alone(&self) -> bool {
         self.totals.sums().rebuilding > 0 || self.inherited_bytes > LAGGING_BYTES
     }
 

@@ -6,21 +6,24 @@ use super::matching::{Finder, Hit};
 use super::part::{Found, Holds, Outcome, Part, Ranking, Row, Selected, Step, Window, write_distance_order};
 use super::rows::Search;
 use super::score::{Counts, Scoring};
-use super::selection::{Selection, most_orders};
+use super::selection::{LEAST_ORDERS, Selection, most_orders};
 use super::syntax::request::Division;
 use super::syntax::stages::Stage;
 use super::value::Properties;
 use crate::error::OpError;
-use crate::operation::failure::Done;
+use crate::operation::failure::{Done, Failure};
 use crate::operation::work::Work;
 use crate::wire::put;
 use bytes::Bytes;
+use std::cell::Cell;
 use std::ops::Range;
 
 /// Of a hit that waits for its row, beside its order.
 const HIT_BYTES: usize = 128;
 /// All shards together may load so much in the first step. Most searches then need no further one.
 const FIRST_BYTES: usize = 512 * 1024;
+/// While a step looks for its orders, it keeps so many bytes for each, or at least so many for all. With longer orders, it has fewer.
+const ORDER_BYTES: (usize, usize) = (96, 256 * 1024);
 
 /// Of a shard's rows.
 #[derive(Clone, Copy)]
@@ -61,7 +64,8 @@ impl<'a> Pager<'a> {
     /// For [`super::part::Wants::Result`].
     pub(crate) fn rows_up_to_page(self, work: &mut Work) -> Done<Part> {
         let pager = Pager { division: self.search.request.division(false), ..self };
-        let (matches, lowest) = pager.lowest(&pager.all(), pager.nearest().unwrap_or(pager.division.page.end), work)?;
+        let (matches, lowest) =
+            pager.best(&pager.all(), (pager.nearest().unwrap_or(pager.division.page.end), usize::MAX), None, work)?;
         let rows = pager.load(&lowest, 0, usize::MAX, work)?.unwrap_or_default();
         Ok(rows.into_part(Outcome::Found(Found { matches, nearest: pager.nearest() })))
     }
@@ -75,7 +79,8 @@ impl<'a> Pager<'a> {
             }
             Step::Sample(window, count) => {
                 let of_key = |hit: Hit<'_>| xxhash_rust::xxh3::xxh3_64(hit.key).to_be_bytes();
-                self.best(window, *count, Some(of_key), work).map(|(matches, sample)| self.orders(matches, sample))
+                self.best(window, with_bytes(*count), Some(of_key), work)
+                    .map(|(matches, sample)| self.orders(matches, sample))
             }
             Step::Ranks(window, pivots) => {
                 let mut ranks = vec![0; pivots.len() + 1];
@@ -119,11 +124,18 @@ impl<'a> Pager<'a> {
             (None, Some(count)) if page.start == 0 && count <= page.end => (0, usize::MAX),
             _ => (0, FIRST_BYTES / shards.unwrap_or(1).max(1)),
         };
-        if !drops_rows
-            && lowest.len() >= needed.min(matches)
-            && let Some(rows) = self.load(&lowest, unused, most_bytes, work)?
-        {
-            return Ok(rows.into_part(self.selected(matches, Holds::Rows)));
+        if !drops_rows && lowest.len() >= needed.min(matches) {
+            match self.load(&lowest, unused, most_bytes, work) {
+                Ok(Some(rows)) => return Ok(rows.into_part(self.selected(matches, Holds::Rows))),
+                Ok(None) => {}
+                // The row may be outside of the result.
+                Err(
+                    Failure::Refused(_)
+                    | Failure::Coded(_)
+                    | Failure::Op(OpError::OutOfMemory | OpError::ReplyTooLarge),
+                ) if most_bytes != usize::MAX => {}
+                Err(failure) => return Err(failure),
+            }
         }
         Ok(self.orders(matches, lowest))
     }
@@ -200,25 +212,34 @@ impl<'a> Pager<'a> {
     }
 
     fn lowest(&self, window: &Window, count: usize, work: &mut Work) -> Done<(usize, Vec<(Vec<u8>, Hit<'a>)>)> {
-        self.best(window, count, None, work)
+        self.best(window, with_bytes(count), None, work)
     }
 
     /// The number of hits in the window, and the lowest ones with their orders. A `hash` comes before the order.
     fn best(
         &self,
         window: &Window,
-        count: usize,
+        (count, most_bytes): (usize, usize),
         hash: Option<fn(Hit<'_>) -> [u8; 8]>,
         work: &mut Work,
     ) -> Done<(usize, Vec<(Vec<u8>, Hit<'a>)>)> {
         let (mut best, mut matches) = (Best::<([u8; 8], Vec<u8>), Hit<'_>>::new(count), 0);
+        let bytes = Cell::new(0);
         self.each(window, work, &mut |hit, order, _, work| {
             let first = hash.map_or([0; 8], |hash| hash(hit));
             matches += 1;
             if best.limit().is_none_or(|(hash, limit)| (first, order) < (*hash, limit)) {
                 work.lookups(1)?;
                 work.scratch.hold(HIT_BYTES + order.len())?;
-                best.push((first, order.to_vec()), hit, |((_, order), _)| work.scratch.free(HIT_BYTES + order.len()));
+                bytes.set(bytes.get() + order.len());
+                let mut free = |((_, order), _): (([u8; 8], Vec<u8>), Hit<'_>)| {
+                    bytes.set(bytes.get() - order.len());
+                    work.scratch.free(HIT_BYTES + order.len());
+                };
+                best.push((first, order.to_vec()), hit, &mut free);
+                if bytes.get() > most_bytes {
+                    best.halve(LEAST_ORDERS, free);
+                }
             }
             Ok(())
         })?;
@@ -250,6 +271,11 @@ impl<'a> Pager<'a> {
         })?;
         Ok(matches)
     }
+}
+
+/// So many orders, and their most bytes.
+fn with_bytes(count: usize) -> (usize, usize) {
+    (count, count.saturating_mul(ORDER_BYTES.0).max(ORDER_BYTES.1))
 }
 
 fn row(Hit { key, score, distance }: Hit<'_>, order: &[u8], properties: Properties) -> Row {

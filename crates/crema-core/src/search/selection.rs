@@ -17,6 +17,8 @@ use std::ops::Range;
 const MOST_ORDERS: usize = 8192;
 const SAMPLED_ORDERS: usize = 1024;
 const LEAST_IN_SHARD: usize = 16;
+/// A shard sends at least so many, however long they are.
+pub(super) const LEAST_ORDERS: usize = 4;
 const MOST_PIVOT_BYTES: usize = 256 * 1024;
 
 /// The most orders that one of so many shards sends.
@@ -27,6 +29,8 @@ pub(super) fn most_orders(shards: usize) -> usize {
 #[derive(Debug)]
 pub(super) struct Selection {
     shards: usize,
+    /// The most orders that a step can pass.
+    most: usize,
     /// The last one.
     step: Step,
     page: Range<usize>,
@@ -44,7 +48,16 @@ impl Selection {
     /// The number of shards only decides the size of the steps.
     pub(super) fn new(shards: usize) -> Selection {
         let (page, window, passed, ranks, bounds) = Default::default();
-        Selection { shards, step: Step::First { shards }, page, window, passed, ranks, bounds }
+        Selection {
+            shards,
+            most: most_orders(shards),
+            step: Step::First { shards },
+            page,
+            window,
+            passed,
+            ranks,
+            bounds,
+        }
     }
 
     pub(super) fn step(&self) -> &Step {
@@ -92,7 +105,7 @@ impl Selection {
         while let Some(rank) = self.ranks.pop_if(|rank| *rank == self.passed || *rank == usize::MAX) {
             self.bounds.push((rank == self.passed).then(|| self.window.from.clone()));
         }
-        let most = most_orders(self.shards);
+        let most = self.most;
         match (&self.ranks[..], &self.bounds[..]) {
             ([], [farthest]) => {
                 let farthest = farthest.clone();
@@ -132,6 +145,10 @@ impl Selection {
             |count: usize| count.checked_sub(1).map_or(from.clone(), |last| [&orders[last][..], &[0]].concat().into());
         while let Some(rank) = self.ranks.pop_if(|rank| *rank - self.passed <= orders.len()) {
             self.bounds.push(Some(behind(rank - self.passed)));
+        }
+        // Long orders come in smaller numbers.
+        if limit.is_some() && !self.ranks.is_empty() {
+            self.most = self.most.min(orders.len().max(LEAST_ORDERS));
         }
         self.window.to = limit.map(|_| behind(orders.len()));
         self.pass_window(orders.len());

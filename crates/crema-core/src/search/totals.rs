@@ -27,6 +27,8 @@ impl Default for Sizes {
 pub(super) struct Share {
     /// Its memory when it has indexed all changes, as far as that can be guessed.
     pub(super) bytes: u64,
+    /// The part of it that stays without documents.
+    pub(super) definition_bytes: u64,
     /// Of the changed documents that no upkeep has taken.
     pub(super) waiting_bytes: u64,
     /// These count indexers.
@@ -56,6 +58,7 @@ impl Totals {
     pub(super) fn replace(&self, old: Share, new: Share, indexer: &Arc<Indexer>) {
         let State { sums, due, .. } = &mut *self.state();
         sums.bytes = sums.bytes - old.bytes + new.bytes;
+        sums.definition_bytes = sums.definition_bytes - old.definition_bytes + new.definition_bytes;
         sums.waiting_bytes = sums.waiting_bytes - old.waiting_bytes + new.waiting_bytes;
         sums.rebuilding = sums.rebuilding - old.rebuilding + new.rebuilding;
         sums.with_found = sums.with_found - old.with_found + new.with_found;

@@ -89,20 +89,34 @@ impl OldValues {
         self.searches.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Gives up the moments of the oldest searches. Their images are freed with the garbage.
+    /// The histories with searches, each with the bytes that those keep. Upkeeps keep the rest, and end soon.
+    fn of_searches(&self) -> Vec<(u64, Arc<History>)> {
+        let all = Vec::from_iter(self.searches().values().filter_map(Weak::upgrade));
+        let distinct = BTreeMap::from_iter(all.into_iter().map(|history| (history.number, history)));
+        let bytes = |history: &History| {
+            history.images().moments.values().filter(|one| one.is_open_search()).map(|one| one.bytes).sum()
+        };
+        distinct.into_values().map(|history| (bytes(&history), history)).collect()
+    }
+
+    /// The part of [`OldValues::bytes`] that [`OldValues::limit`] can free.
+    pub(crate) fn bytes_of_searches(&self) -> u64 {
+        if self.bytes() == 0 { 0 } else { self.of_searches().iter().map(|(bytes, _)| bytes).sum() }
+    }
+
+    /// Gives up the oldest searches of the histories that keep most. Their images are freed with the garbage.
     pub(crate) fn limit(&self, most_bytes: u64, garbage: &mut Vec<Garbage>) {
-        let Some(mut excess @ 1..) = self.bytes().checked_sub(most_bytes) else { return };
-        let searches = Vec::from_iter(self.searches().iter().filter_map(|(number, of)| Some((*number, of.upgrade()?))));
-        for (number, history) in searches {
-            let images = history.images();
-            // An earlier upkeep needs its images, too.
-            let first = images.moments.iter().find(|(other, needs)| **other == number || !needs.is_given_up());
-            let Some((_, needs)) = first.filter(|(first, _)| **first == number) else { continue };
-            excess = excess.saturating_sub(needs.bytes);
-            let is_new = needs.given_up.as_ref().is_some_and(|flag| !flag.swap(true, SeqCst));
-            garbage.extend(is_new.then(|| Arc::new(End { history: history.clone(), number }) as Garbage));
-            if excess == 0 {
-                return;
+        let mut all = if self.bytes() > most_bytes { self.of_searches() } else { return };
+        let mut bytes: u64 = all.iter().map(|(bytes, _)| bytes).sum();
+        all.sort_by_key(|(bytes, _)| std::cmp::Reverse(*bytes));
+        for (_, history) in all {
+            for (&number, needs) in history.images().moments.iter().filter(|(_, needs)| needs.is_open_search()) {
+                if bytes <= most_bytes {
+                    return;
+                }
+                bytes = bytes.saturating_sub(needs.bytes);
+                needs.given_up.iter().for_each(|flag| flag.store(true, SeqCst));
+                garbage.push(Arc::new(End { history: history.clone(), number }));
             }
         }
     }
@@ -134,16 +148,24 @@ struct Needs {
     /// Each with its bytes.
     images: Vec<(ImageId, u64)>,
     /// See [`History::count_for_searches`].
-    other_bytes: u64,
+    others: Vec<Other>,
     /// Of both.
     bytes: u64,
     /// Only a search has it.
     given_up: Option<Arc<AtomicBool>>,
 }
 
+/// Memory that stays until the searches of a span of time have ended.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Other {
+    /// The number of a moment. Earlier searches do not need it.
+    pub(crate) since: u64,
+    pub(crate) bytes: u64,
+}
+
 impl Needs {
-    fn is_given_up(&self) -> bool {
-        self.given_up.as_ref().is_some_and(|flag| flag.load(SeqCst))
+    fn is_open_search(&self) -> bool {
+        self.given_up.as_ref().is_some_and(|flag| !flag.load(SeqCst))
     }
 
     fn add(&mut self, image: ImageId, bytes: u64) {
@@ -158,12 +180,13 @@ impl Images {
         self.all.range(id..).next().filter(|((key, _), _)| *key == id.0)
     }
 
-    /// Returns whether there is a search before the moment with this number.
-    fn count_for_search(&mut self, before: u64, bytes: u64) -> bool {
-        let newest = self.moments.range_mut(..before).map(|(_, needs)| needs).rfind(|needs| needs.given_up.is_some());
-        newest
-            .map(|needs| (needs.other_bytes, needs.bytes) = (needs.other_bytes + bytes, needs.bytes + bytes))
-            .is_some()
+    /// Returns whether a search before the moment with this number needs it.
+    fn count_for_search(&mut self, before: u64, other: Other) -> bool {
+        let mut all = self.moments.range_mut(other.since.min(before)..before).map(|(_, needs)| needs);
+        let Some(newest) = all.rfind(|needs| needs.given_up.is_some()) else { return false };
+        newest.others.push(other);
+        newest.bytes += other.bytes;
+        true
     }
 }
 
@@ -199,11 +222,11 @@ impl History {
         }
     }
 
-    /// Counts further memory, which stays until all present searches have ended.
-    pub(crate) fn count_for_searches(&self, bytes: u64) {
+    /// Counts further memory, which later searches do not need.
+    pub(crate) fn count_for_searches(&self, other: Other) {
         let mut images = self.images();
-        if images.count_for_search(u64::MAX, bytes) {
-            self.old_values.bytes.fetch_add(bytes, SeqCst);
+        if images.count_for_search(u64::MAX, other) {
+            self.old_values.bytes.fetch_add(other.bytes, SeqCst);
         }
     }
 
@@ -237,6 +260,11 @@ pub(crate) struct Moment {
 }
 
 impl Moment {
+    /// A later moment has a higher one.
+    pub(crate) fn number(&self) -> u64 {
+        self.end.number
+    }
+
     pub(crate) fn get(&self, key: &[u8]) -> Option<Stored> {
         let End { history, number } = &self.end;
         // In this order, because the writer saves an image before it changes the table.
@@ -273,8 +301,8 @@ impl Drop for End {
         let End { history, number } = &*self;
         history.old_values.searches().remove(number);
         let Some(needs) = history.images().moments.remove(number) else { return };
-        if needs.other_bytes > 0 && !history.images().count_for_search(*number, needs.other_bytes) {
-            history.old_values.bytes.fetch_sub(needs.other_bytes, SeqCst);
+        for other in needs.others.into_iter().filter(|other| !history.images().count_for_search(*number, *other)) {
+            history.old_values.bytes.fetch_sub(other.bytes, SeqCst);
         }
         for (id, bytes) in needs.images {
             let mut images = history.images();

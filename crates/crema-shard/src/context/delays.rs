@@ -28,10 +28,6 @@ impl<T: Copy + PartialEq> Reported<T> {
         self.0.values().filter(move |(_, at)| now.since(*at) < REPORT_HOLDS).flat_map(|(items, _)| items).copied()
     }
 
-    pub(crate) fn has_from(&self, node: NodeId, item: T, now: MonoTime) -> bool {
-        self.0.get(&node).is_some_and(|(items, at)| now.since(*at) < REPORT_HOLDS && items.contains(&item))
-    }
-
     pub(crate) fn has_report_of(&self, node: NodeId) -> bool {
         self.0.contains_key(&node)
     }

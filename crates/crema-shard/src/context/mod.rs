@@ -58,7 +58,7 @@ pub(crate) struct Context {
     pub(crate) busy_shards: Reported<ShardId>,
     pub(crate) long_work: LongWork,
     /// Searches would wait at these replicas of other nodes.
-    pub(crate) lagging_indexes: Reported<ShardId>,
+    pub(crate) lagging_indexes: searches::LagReports,
     pub(crate) huge_uploads: Reported<crema_core::UploadProgress>,
 
     // The output of the next poll.

@@ -1,15 +1,40 @@
 //! Which replicas of a shard can search without a wait. See `docs/design/search.md`.
 
 use super::Context;
+use crate::message::HELD_AT_ONCE;
 use crate::replica::Replica;
 use crema_core::version::SELECTION_VERSION;
 use crema_core::{MonoTime, NodeId, ShardId};
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// A node that builds can be slow. So its report holds for longer than a silent node counts as live.
+const REPORT_HOLDS: Duration = Duration::from_secs(3);
+
+/// The last [`crate::message::Control::IndexesLag`] of each node, with its time.
+#[derive(Debug, Default)]
+pub(crate) struct LagReports(BTreeMap<NodeId, (Vec<ShardId>, MonoTime)>);
+
+impl LagReports {
+    pub(crate) fn reported(&mut self, node: NodeId, shards: Vec<ShardId>, now: MonoTime) {
+        self.0.insert(node, (shards, now));
+        self.0.retain(|_, (shards, at)| !shards.is_empty() && now.since(*at) < REPORT_HOLDS);
+    }
+
+    fn has_from(&self, node: NodeId, shard: ShardId, now: MonoTime) -> bool {
+        let Some((shards, _)) = self.0.get(&node).filter(|(_, at)| now.since(*at) < REPORT_HOLDS) else { return false };
+        // A full list has only the lowest ones.
+        shards.contains(&shard) || shards.len() == HELD_AT_ONCE && shards.last() < Some(&shard)
+    }
+}
 
 /// All is empty for a shard without an index.
 #[derive(Default)]
 pub(crate) struct Searches {
     /// Whether searches would wait at this node's replica.
     pub(crate) own_lags: bool,
+    /// The same, although no index is new. Then the other replicas have had the time to report their builds.
+    pub(crate) own_lags_alone: bool,
     /// The other live nodes whose replicas lag, and those whose replicas do not.
     pub(crate) lagging: Vec<NodeId>,
     pub(crate) others: Vec<NodeId>,
@@ -25,7 +50,7 @@ impl Context {
         let nodes = state.replicas(shard).iter().map(|member| member.node);
         let live = nodes.filter(|node| *node != self.config.node && self.links.is_live(*node));
         let (lagging, others) = live.partition(|node| self.lagging_indexes.has_from(*node, shard, now));
-        Searches { own_lags: own.lags(), lagging, others }
+        Searches { own_lags: own.lags(), own_lags_alone: own.lags_alone(), lagging, others }
     }
 
     /// The number of shards in which only this node can search, while another one catches up.

@@ -17,7 +17,7 @@ const LEADERS_AT_ONCE: usize = 16;
 /// A node must be live this long before it gets leaderships back.
 const SETTLED: Duration = Duration::from_secs(2);
 
-/// A leader that has to go waits so long for a replica that can search. A node that drains has its own limit.
+/// A move or a merge waits so long for a replica that can search. A node that drains has its own limit.
 const SEARCH_PATIENCE: Duration = Duration::from_secs(600);
 
 pub(super) struct Balance {
@@ -71,7 +71,7 @@ impl Balance {
             }
             let searches = cx.searches(shard, now.mono);
             // A leader that cannot search gives way to any replica that can.
-            let gives_way = searches.own_lags && !urgent && !merges(shard);
+            let gives_way = searches.own_lags_alone && !urgent && !merges(shard);
             let mut better =
                 Self::better_leaders(cx, &state, shard, urgent || gives_way, cx.draining || unwanted(&shard), now);
             if gives_way && !unwanted(&shard) {
@@ -81,8 +81,12 @@ impl Balance {
                 better.truncate(1);
             }
             has_leaders |= !better.is_empty();
-            let must_go = cx.is_hurried || urgent && !cx.draining;
-            self.prefer_searching(&mut better, (shard, &searches), must_go, now);
+            let patience = match unwanted(&shard) || merges(shard) {
+                _ if cx.is_hurried || urgent && !cx.draining => Duration::ZERO,
+                true => SEARCH_PATIENCE,
+                false => Duration::MAX,
+            };
+            self.prefer_searching(&mut better, (shard, &searches), patience, now);
             if urgent || moves < LEADERS_AT_ONCE {
                 moves += usize::from(better.into_iter().any(|to| cx.transfer(shard, to.id)));
             }
@@ -95,7 +99,7 @@ impl Balance {
         &mut self,
         better: &mut Vec<Member>,
         (shard, searches): (ShardId, &Searches),
-        must_go: bool,
+        patience: Duration,
         now: Now,
     ) {
         let lags = |to: &Member| searches.lagging.contains(&to.node) && !planted(Mutant::LeaderCannotSearch);
@@ -103,12 +107,8 @@ impl Balance {
         if !better.first().is_some_and(lags) {
             self.delayed.remove(&shard);
         }
-        let is_patient = |since: &crema_core::MonoTime| now.mono.since(*since) < SEARCH_PATIENCE;
-        if better.iter().any(lags)
-            && !must_go
-            && !searches.own_lags
-            && is_patient(self.delayed.entry(shard).or_insert(now.mono))
-        {
+        let is_patient = |since: &crema_core::MonoTime| now.mono.since(*since) < patience;
+        if better.iter().any(lags) && !searches.own_lags && is_patient(self.delayed.entry(shard).or_insert(now.mono)) {
             better.retain(|to| !lags(to));
         }
     }

@@ -6,24 +6,31 @@ use crate::input::TaskId;
 use crate::memory::plan::SearchPlan;
 use crate::message::{Control, HELD_AT_ONCE};
 use crate::replica::Replica;
-use crema_core::search::{Indexes, Kept, OpenSearches, Upkeep};
+use crema_core::search::{Indexes, Kept, OpenSearches, Sizes, Upkeep};
 use crema_core::task::Task;
 use crema_core::version::SELECTION_VERSION;
-use crema_core::{MonoTime, ShardId};
+use crema_core::{MonoTime, ShardId, StateMachine};
 use std::collections::BTreeSet;
 
-/// Whether each worker is for builds. They take long, so changes have workers of their own.
-const WORKERS: [bool; 3] = [true, false, false];
+const WORKERS: usize = 3;
+/// This one is for builds. They take long, so changes have workers of their own.
+const BUILDER: usize = 0;
 /// Of one task. Beginning and settling so many takes about two milliseconds.
 const MOST_UPKEEPS: usize = 1024;
+/// Searches wait only for the builds of leaders. So followers come first only in one of so many tasks.
+const BUILD_TURNS: u64 = 8;
 
 #[derive(Default)]
 pub(super) struct Indexing {
     /// The shards with indexes that are awake, or have work.
     tended: BTreeSet<ShardId>,
-    tasks: [Option<Task<Vec<Kept>>>; WORKERS.len()],
+    tasks: [Option<Task<Vec<Kept>>>; WORKERS],
     /// The next task begins with this shard, so that each one gets its turn.
     next: ShardId,
+    /// The same for the builds of followers, and of leaders.
+    next_builds: [ShardId; 2],
+    build_tasks: u64,
+    sizes: Sizes,
     /// Whether the other nodes have heard of a lagging replica.
     has_reported_lag: bool,
     /// Of the last tick.
@@ -62,7 +69,7 @@ impl Indexing {
         self.tended.extend(cx.replicas.awake().filter(has_work).map(Replica::shard));
         if !self.tended.is_empty() {
             self.tick_indexes(cx);
-            (0..WORKERS.len()).for_each(|worker| self.start(worker, cx));
+            (0..WORKERS).for_each(|worker| self.start(worker, cx));
         }
         self.report_lags(cx);
     }
@@ -72,7 +79,9 @@ impl Indexing {
         let plan = SearchPlan::new(cx.replicas.max_memory(), || cx.replicas.data_bytes());
         let all = || self.tended.iter().filter_map(|shard| indexes_of(cx.replicas.get(*shard)?));
         let sizes = plan.sizes(all().filter(|indexes| indexes.waiting_bytes() > 0).count());
-        let (old_bytes, has_reports) = (all().map(Indexes::old_bytes).sum(), cx.has_version(SELECTION_VERSION));
+        let (old_bytes, has_reports) =
+            (all().map(Indexes::old_bytes_of_searches).sum(), cx.has_version(SELECTION_VERSION));
+        self.sizes = sizes;
         self.tended.retain(|shard| {
             let is_busy = cx.replicas.with(*shard, &mut cx.out, |replica, out| {
                 let group = replica.group_mut();
@@ -80,7 +89,8 @@ impl Indexing {
                 let indexes = &mut group.data_mut()?.indexes;
                 indexes.set_sizes(sizes);
                 indexes.note_role(paces_writes);
-                indexes.limit_old_bytes(plan.old_bytes_of(indexes.old_bytes(), old_bytes), &mut out.garbage);
+                indexes
+                    .limit_old_bytes(plan.old_bytes_of(indexes.old_bytes_of_searches(), old_bytes), &mut out.garbage);
                 indexes.tick(has_reports, &mut out.garbage);
                 Some(indexes.is_busy())
             });
@@ -132,42 +142,82 @@ impl Indexing {
         let Some(task) = self.tasks.get_mut(worker).and_then(Option::take) else { return };
         cx.out.garbage.extend(task.take().into_iter().flatten().map(Kept::settle));
         // Changes wait for the next tick, which makes larger segments, unless a whole batch waits.
-        let waits = |shard: &&ShardId| {
-            let replica = cx.replicas.get(**shard).filter(|replica| !replica.group().state().is_lent());
-            replica.and_then(indexes_of).is_some_and(Indexes::has_whole_batch)
-        };
-        let behind = Vec::from_iter(self.tended.iter().filter(waits).copied());
-        (0..WORKERS.len())
-            .filter(|worker| WORKERS[*worker] || !behind.is_empty())
-            .for_each(|idle| self.start(idle, cx));
-        // Their writes may go on.
-        behind.into_iter().for_each(|shard| _ = cx.replicas.lead(shard, &mut cx.out, |_, _, _| {}));
+        let behind = self.tended.iter().filter(|shard| at_hand(cx, **shard).is_some_and(Indexes::has_whole_batch));
+        let behind = Vec::from_iter(behind.copied());
+        self.hurry(behind, cx);
+        self.start(BUILDER, cx);
+    }
+
+    /// Begins the upkeeps that the writes of these shards wait for. Returns whether any of those may go on.
+    pub(super) fn hurry(&mut self, mut behind: Vec<ShardId>, cx: &mut Context) -> bool {
+        if behind.is_empty() {
+            return false;
+        }
+        self.tended.extend(&behind);
+        (0..WORKERS).for_each(|worker| self.start(worker, cx));
+        behind.retain(|shard| at_hand(cx, *shard).is_some_and(|indexes| !indexes.is_behind()));
+        behind.iter().for_each(|shard| _ = cx.replicas.lead(*shard, &mut cx.out, |_, _, _| {}));
+        !behind.is_empty()
     }
 
     fn start(&mut self, worker: usize, cx: &mut Context) {
         if self.tasks[worker].is_some() {
             return;
         }
-        let in_turn = self.tended.range(self.next..).chain(self.tended.range(..self.next));
-        let mut replicas = Vec::from_iter(in_turn.filter_map(|shard| cx.replicas.get(*shard)));
-        // Searches wait only for the builds of leaders.
-        replicas.sort_by_key(|replica| WORKERS[worker] && !replica.leadership().leads);
-        let mut upkeeps = Vec::new();
-        for group in replicas.into_iter().map(Replica::group).filter(|group| !group.state().is_lent()) {
-            let Some(machine) = group.data() else { continue };
-            let due = machine.indexes.begin_upkeeps(machine.table(), WORKERS[worker]);
-            upkeeps.extend(due.take(MOST_UPKEEPS - upkeeps.len()));
-            if upkeeps.len() == MOST_UPKEEPS {
-                self.next = ShardId(group.shard().0 + 1);
-            }
-            // One shard builds at a time.
-            if upkeeps.len() == MOST_UPKEEPS || WORKERS[worker] && !upkeeps.is_empty() {
-                break;
-            }
-        }
+        let upkeeps = if worker == BUILDER { self.begin_build(cx) } else { self.begin_updates(cx) };
         if !upkeeps.is_empty() {
             let task = self.tasks[worker].insert(Task::new(move || Upkeep::run_all(upkeeps)));
             cx.out.tasks.push((TaskId::Indexing(worker as u8), task.runner()));
         }
     }
+
+    fn begin_updates(&mut self, cx: &Context) -> Vec<Upkeep> {
+        let mut upkeeps = Vec::new();
+        for &shard in self.tended.range(self.next..).chain(self.tended.range(..self.next)) {
+            upkeeps.extend(self.begin_upkeeps(cx, shard, false).take(MOST_UPKEEPS - upkeeps.len()));
+            if upkeeps.len() == MOST_UPKEEPS {
+                self.next = ShardId(shard.0 + 1);
+                break;
+            }
+        }
+        upkeeps
+    }
+
+    /// One shard builds at a time, and each step goes to the next one.
+    fn begin_build(&mut self, cx: &Context) -> Vec<Upkeep> {
+        let rank = |&shard: &ShardId| {
+            let (indexes, leads) = (at_hand(cx, shard)?, cx.replicas.get(shard)?.leadership().leads);
+            let is_later = leads == self.build_tasks.is_multiple_of(BUILD_TURNS);
+            let has_had_turn = shard < self.next_builds[usize::from(leads)];
+            indexes.is_busy().then_some((!indexes.has_found_keys(), is_later, has_had_turn, shard, leads))
+        };
+        for (is_step, .., shard, leads) in BTreeSet::from_iter(self.tended.iter().filter_map(rank)) {
+            let upkeeps = Vec::from_iter(self.begin_upkeeps(cx, shard, true).take(MOST_UPKEEPS));
+            if !upkeeps.is_empty() {
+                self.next_builds[usize::from(leads)] = ShardId(shard.0 + 1);
+                self.build_tasks += u64::from(is_step);
+                return upkeeps;
+            }
+        }
+        Vec::new()
+    }
+
+    fn begin_upkeeps<'a>(
+        &self,
+        cx: &'a Context,
+        shard: ShardId,
+        builds: bool,
+    ) -> impl Iterator<Item = Upkeep> + use<'a> {
+        let machine = machine_at_hand(cx, shard).inspect(|machine| machine.indexes.set_sizes(self.sizes));
+        machine.into_iter().flat_map(move |machine| machine.indexes.begin_upkeeps(machine.table(), builds))
+    }
+}
+
+/// `None` while an apply thread has it.
+fn machine_at_hand(cx: &Context, shard: ShardId) -> Option<&StateMachine> {
+    Some(cx.replicas.get(shard)?.group()).filter(|group| !group.state().is_lent())?.data()
+}
+
+fn at_hand(cx: &Context, shard: ShardId) -> Option<&Indexes> {
+    Some(&machine_at_hand(cx, shard)?.indexes)
 }

@@ -22,7 +22,7 @@ const LEASE: Duration = Duration::from_secs(2);
 const PROGRESS_AFTER: Duration = Duration::from_secs(1);
 /// A read with no more room waits for no memory.
 const SMALL_ROOM: usize = 64 * 1024;
-/// Further ones get the answer `Busy`.
+/// Further ones get the answer `Busy`. As many again may wait for the build of an index.
 const MAX_OPEN: usize = 1024;
 /// Workers for the reads of one shard, and of all. They need memory that is not counted.
 const RUNNING_IN_SHARD: usize = 2;
@@ -87,7 +87,11 @@ impl LongReads {
     }
 
     pub(super) fn tick(&mut self, now: MonoTime) {
-        self.open.retain(|open| open.is_running() || now.since(open.asked) < LEASE);
+        // The gateways of the others ask again.
+        let mut places = 0..MAX_OPEN;
+        let mut may_stay =
+            |open: &Open| !open.has_awaited_build || matches!(open.stage, Stage::Sending) || places.next().is_some();
+        self.open.retain(|open| open.is_running() || now.since(open.asked) < LEASE && may_stay(open));
     }
 
     /// The longest wait for a worker since the last call.
@@ -100,7 +104,8 @@ impl LongReads {
         let Read { ticket, room, .. } = read;
         let is_on_link = cx.links.bulky().any(|(to, _, id, _)| (to, id) == (ticket.origin, ticket.id));
         let copied: usize = self.open.iter().map(Open::copied_bytes).sum();
-        let is_full = self.open.len() >= MAX_OPEN || copied > PLAIN_REPLY_BYTES;
+        let is_full =
+            self.open.iter().filter(|open| !open.has_awaited_build).count() >= MAX_OPEN || copied > PLAIN_REPLY_BYTES;
         let answer = match self.find(ticket) {
             Some(open) => {
                 open.asked = now.mono;

@@ -63,6 +63,7 @@ impl Host {
         let mut answers = std::mem::replace(&mut work.answers, std::mem::take(&mut self.answers));
         has_moved |= !roles.is_empty() || !answers.is_empty() || work.meta_changed;
         self.follow_meta_replica(now);
+        has_moved |= self.indexing.hurry(std::mem::take(&mut self.cx.out.host.paced), &mut self.cx);
         if std::mem::take(&mut self.cx.out.host.has_split) {
             self.advance_reshaping(now);
             has_moved = true;

@@ -320,6 +320,12 @@ impl Leader {
         queue.has_scripts() && !queue.begins_cross_shard() && self.memory.writes_that_fit(group, queue) > 0
     }
 
+    /// Whether queued writes wait for the indexers.
+    pub(crate) fn is_paced(&self, group: &Group) -> bool {
+        let queue = &self.queues.shard;
+        queue.writes().next().is_some() && self.memory.writes_for_indexers(group) == 0
+    }
+
     /// The next lock waits for so many bytes of memory.
     pub(crate) fn want_room(&mut self, bytes: u64) {
         self.queues.shard.lock_room = bytes;

@@ -40,6 +40,8 @@ pub(super) struct Memory {
     waited: u32,
     /// The same for the indexers.
     paced: u32,
+    /// Whether changed documents have waited for them of late. Then each write needs a look at the machine.
+    pub(super) feeds_indexers: bool,
     /// Writes that `apply` has delayed, with the bytes that they need. Their gateways send them again.
     delayed: VecDeque<(SessionTag, u64)>,
     /// Expired keys that the next tick looks for.
@@ -181,8 +183,16 @@ impl Memory {
             && self.is_lock_within_limit(group, queue)
     }
 
+    /// Returns whether writes must wait for them.
+    #[inline]
+    pub(super) fn look_at_indexers(&mut self, group: &Group) -> bool {
+        let indexes = group.data().map(|machine| &machine.indexes).filter(|indexes| indexes.waiting_bytes() > 0);
+        self.feeds_indexers |= indexes.is_some();
+        indexes.is_some_and(|indexes| indexes.is_behind())
+    }
+
     /// How many writes the indexers of this replica can take now.
-    fn writes_for_indexers(&self, group: &Group) -> usize {
+    pub(super) fn writes_for_indexers(&self, group: &Group) -> usize {
         match group.data().is_some_and(|machine| machine.indexes.is_behind()) && !planted(Mutant::WritesOutrunIndexers)
         {
             true => usize::from(self.paced >= PACE_TICKS),
@@ -273,6 +283,8 @@ impl Memory {
 
     pub(super) fn tick(&mut self, group: &mut Group, queue: &mut Queue, now: Now) {
         self.waited = if self.is_awaited(group, queue) { self.waited + 1 } else { 0 };
+        self.feeds_indexers = false;
+        self.look_at_indexers(group);
         self.paced = if self.writes_for_indexers(group) <= 1 { self.paced + 1 } else { 0 };
         self.remove_expired(group, queue, now);
         self.make_room(group, queue, now);

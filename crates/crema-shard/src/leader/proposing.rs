@@ -53,11 +53,19 @@ impl Leader {
         !self.memory.is_unlimited()
     }
 
+    /// Call this before the writes of a round.
+    #[inline]
+    pub(crate) fn look_at_indexers(&mut self, group: &Group, out: &mut Effects) {
+        if !group.state().is_lent() && self.memory.look_at_indexers(group) {
+            out.host.paced.push(group.shard());
+        }
+    }
+
     /// Proposes the whole queue while the machine is lent. The gate must be open.
     pub(crate) fn propose_unchecked(&mut self, group: &mut Group, now: Now, out: &mut Effects) {
         // Before a message, a whole round must stop the readers on other threads. And the lock of a queued transaction
         // would wait for these entries.
-        if !self.publishing.expects_run && self.queues.cross_shard.is_empty() {
+        if !self.publishing.expects_run && self.queues.cross_shard.is_empty() && !self.memory.feeds_indexers {
             let queue = self.queues.shard.take_all();
             self.propose_queued(group, queue, now, out);
         }

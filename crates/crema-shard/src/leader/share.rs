@@ -43,13 +43,16 @@ pub(crate) struct MemoryShare {
 impl MemoryShare {
     pub(crate) fn set_budget(&mut self, group: &Group, budget: Budget) {
         let all = self.size(group).map_or(0, |size| size.fixed + size.evictable);
-        let indexes = group.data().map_or(0, |machine| machine.indexes.bytes()).min(all);
+        let [indexes, definitions] = group
+            .data()
+            .map_or([0; 2], |machine| [machine.indexes.bytes(), machine.indexes.definition_bytes()])
+            .map(|bytes| bytes.min(all));
         self.used_then = all - indexes;
         // The limit in the log is for the keys alone. If keys must go, their part of the indexes goes with them.
         let bytes = match budget.bytes {
             0 => 0,
             bytes if bytes >= all => (bytes - indexes).max(1),
-            bytes => part(bytes, self.used_then, all).max(1),
+            bytes => part(bytes.saturating_sub(definitions), self.used_then, all - definitions).max(1),
         };
         self.budget = Some(Budget { bytes, ..budget });
     }
@@ -57,9 +60,11 @@ impl MemoryShare {
     /// The part of its usage that each replica knows, if it has a state.
     pub(crate) fn size(&self, group: &Group) -> Option<Usage> {
         let machine = group.data().filter(|_| !group.state().is_blank() && !group.raft().has_failed())?;
-        let fixed = machine.fixed(self.eviction);
         let all = machine.used() + machine.indexes.bytes();
-        let fixed = part(all, fixed, machine.used());
+        // The keys that expire may be in no index.
+        let frees_indexes = self.eviction.is_some_and(|policy| !policy.only_expiring());
+        let fixed = machine.fixed(self.eviction)
+            + if frees_indexes { machine.indexes.definition_bytes() } else { machine.indexes.bytes() };
         Some(Usage { fixed, evictable: all - fixed, ..Usage::default() })
     }
 

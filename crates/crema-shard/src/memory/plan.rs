@@ -100,8 +100,8 @@ impl SearchPlan {
         let sizes = Sizes {
             batch_bytes: (max_memory / 64).clamp(256 << 10, most.batch_bytes),
             segment_bytes: (max_memory / 32).clamp(1 << 20, most.segment_bytes as u64) as usize,
-            // Two searches run at once.
-            scratch_bytes: (max_memory / 16).max(4 << 20) + free / 4,
+            // Two searches run at once, and old values count like a third. That fits between full data and the goal.
+            scratch_bytes: (max_memory / 32).max(4 << 20) + free / 4,
         };
         SearchPlan { sizes }
     }

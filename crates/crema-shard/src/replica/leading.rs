@@ -42,6 +42,7 @@ impl Leading {
         if planted(Mutant::EntryBetweenChunks) {
             self.propose_chunks(group, now, out);
         }
+        self.leader.look_at_indexers(group, out);
         loop {
             let gate = self.gate(group);
             let Leading { leader, participant, split, .. } = self;

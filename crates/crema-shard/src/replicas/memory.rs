@@ -146,7 +146,8 @@ impl Replicas {
     /// Whether the states here and those that arrive exceed the memory for data.
     pub(super) fn lacks_room_for_snapshots(&self) -> bool {
         let bytes = |replica: &Replica| {
-            replica.group().data().map_or(0, |data| data.used()) + replica.group().transfer_status().coming_bytes
+            replica.group().data().map_or(0, |data| data.used() + data.indexes.bytes())
+                + replica.group().transfer_status().coming_bytes
         };
         let limit = self.max_memory();
         limit != 0 && self.iter().map(bytes).sum::<u64>() > data_limit(limit) + limit / SNAPSHOT_PARTS

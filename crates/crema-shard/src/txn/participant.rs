@@ -433,7 +433,8 @@ impl Participant {
             if leader.is_between_chunks() {
                 return Granted::NoOne;
             }
-            self.batch_after.take_if(|taken| leader.writes_taken() > *taken || !leader.has_scripts_to_run(group));
+            let has_more = || leader.has_scripts_to_run(group) || leader.is_paced(group);
+            self.batch_after.take_if(|taken| leader.writes_taken() > *taken || !has_more());
         }
         leader.propose_version(group, now, out);
         // The messages of this shard's own transactions leave from this node, so they keep their order.

@@ -11,6 +11,7 @@ use crema_core::search::Indexes;
 use crema_core::{EvictionPolicy, Slot};
 use crema_shard::MemoryOptions;
 use crema_shard::shape::Change;
+use crema_shard::sim::MS;
 use crema_shard::sim::rng::Rng;
 
 /// Whether all replies are those of the oracle, through a split, a merge and a failover.
@@ -128,7 +129,7 @@ fn writes_go_at_the_pace_of_the_indexers_and_none_fails() {
         let memory = MemoryOptions { max_memory: 16 << 20, eviction: None };
         let mut s = with_index(Options { seed, shards: 1, memory, ..Options::default() });
         let (leader, mut most) = (s.leader(), 0);
-        s.world.conditions.task_time = 200_000_000;
+        s.world.conditions.task_time = 200 * MS;
         for round in 0..30 {
             let sent = [0, 1, 2, 3].map(|n| s.begin(leader, &format!("hset d{round}.{n} t {n:08000}")));
             sent.into_iter().for_each(|sent| assert_eq!(s.text_of(sent), ":1"));
@@ -136,6 +137,23 @@ fn writes_go_at_the_pace_of_the_indexers_and_none_fails() {
         }
         most < 320 << 10
     });
+}
+
+#[test]
+fn a_document_larger_than_a_batch_waits_for_no_tick_and_locks_take_turns_with_writes() {
+    let memory = MemoryOptions { max_memory: 16 << 20, eviction: None };
+    let mut s = with_index(Options { shards: 2, memory, ..Options::default() });
+    assert_eq!(s.reply_to(NodeId(1), &format!("hset a large {}", "x".repeat(300_000))), ":1");
+    let began = s.world.now();
+    (1..=50).for_each(|n| assert_eq!(s.reply_to(NodeId(1), "hincrby a n 1"), format!(":{n}")));
+    assert!(s.world.now() - began < 1_000 * MS, "{} ms", (s.world.now() - began) / MS);
+
+    s.world.conditions.task_time = 100 * MS;
+    let transactions = Vec::from_iter((0..20).map(|_| s.begin(NodeId(1), "hincrby a n 1; incr b; incr c")));
+    s.run(300);
+    assert_eq!(s.reply_to(NodeId(2), "hset a plain 1"), ":1");
+    assert!(transactions.iter().any(|(_, id, _)| !s.answers.contains_key(id)), "the write has waited for all");
+    transactions.into_iter().for_each(|sent| assert!(s.text_of(sent).starts_with("*3")));
 }
 
 #[test]
@@ -170,7 +188,7 @@ fn restart_slowly(s: &mut Scenario, node: NodeId) {
     s.world.conditions.task_time = 0;
     s.world.start(node);
     s.wait(5_000, "it builds", |world| indexes(world, node).is_some_and(Indexes::lags));
-    s.world.conditions.task_time = 20_000_000_000;
+    s.world.conditions.task_time = 20_000 * MS;
 }
 
 #[test]

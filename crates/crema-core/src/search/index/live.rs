@@ -29,6 +29,8 @@ pub(super) struct LiveSegment {
     weights: (u64, u64),
     /// After a split and a merge, an index can have a segment twice, for different slots.
     pub(super) slots: SlotRange,
+    /// The [number of the moment](super::Index::moment) at which its index has got it.
+    pub(super) since: u64,
     /// Whether documents of other slots are still to be removed.
     has_foreign: bool,
 }
@@ -47,6 +49,7 @@ impl LiveSegment {
             invalid,
             length,
             slots: SlotRange::ALL,
+            since: 0,
             has_foreign: false,
         }
     }
@@ -60,7 +63,7 @@ impl LiveSegment {
     /// The same for fewer slots. [`LiveSegment::remove_foreign`] must follow.
     pub(super) fn within(&self, slots: SlotRange) -> LiveSegment {
         let has_foreign = !planted(Mutant::SplitKeepsDocuments);
-        LiveSegment { slots: self.slots.intersection(slots), has_foreign, ..self.clone() }
+        LiveSegment { slots: self.slots.intersection(slots), since: 0, has_foreign, ..self.clone() }
     }
 
     #[inline]

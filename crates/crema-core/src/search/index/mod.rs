@@ -22,6 +22,7 @@ use crate::operation::failure::Done;
 use crate::operation::work::Work;
 use crate::slot::SlotRange;
 use crate::store::Table;
+use crate::store::history::Other;
 use crate::time::{LogTime, has_expired};
 use builder::Builder;
 use bytes::Bytes;
@@ -43,6 +44,8 @@ const SMALL_WEIGHT: usize = 16 * 1024;
 pub(crate) struct Index {
     segments: Vec<LiveSegment>,
     layout: Layout,
+    /// The number of the moment of its last update.
+    moment: u64,
 }
 
 /// How an index makes its next segments. No result depends on it.
@@ -89,6 +92,16 @@ impl Index {
         Index { layout, ..self }
     }
 
+    /// Call this before the update for the moment with this number.
+    pub(crate) fn at(self, moment: u64) -> Index {
+        Index { moment, ..self }
+    }
+
+    fn push(&mut self, mut live: LiveSegment) {
+        live.since = self.moment;
+        self.segments.push(live);
+    }
+
     pub(crate) fn is_empty(&self) -> bool {
         self.segments.is_empty()
     }
@@ -110,10 +123,10 @@ impl Index {
             builder.add(&key, &document, &mut work.scratch)?;
             if builder.is_full() {
                 let full = std::mem::replace(&mut builder, Builder::new(self.layout));
-                self.segments.push(LiveSegment::new(full.finish(documents.definition, &mut work.scratch)));
+                self.push(LiveSegment::new(full.finish(documents.definition, &mut work.scratch)));
             }
         }
-        self.segments.push(LiveSegment::new(builder.finish(documents.definition, &mut work.scratch)));
+        self.push(LiveSegment::new(builder.finish(documents.definition, &mut work.scratch)));
         self.segments.retain(|live| live.len() > 0);
         while let Some(sources) = self.crowded(true) {
             self.take(Compaction { result: LiveSegment::combine(&sources), sources });
@@ -159,7 +172,9 @@ impl Index {
             let is_removed = |(old, _): &(Doc, Doc)| now.as_ref().is_none_or(|now| now.state(*old) == State::Removed);
             source.kept().zip(&mut new).filter(is_removed).for_each(|(_, new)| result.remove(new));
         }
-        self.segments.extend(Some(result).filter(|live| live.len() > 0));
+        if result.len() > 0 {
+            self.push(result);
+        }
     }
 
     /// Adds what another index has in these slots. An update must follow.
@@ -198,11 +213,11 @@ impl Index {
         self.segments.iter().map(LiveSegment::document_bytes).sum()
     }
 
-    /// Of its segments that a later index does without.
-    pub(crate) fn bytes_beside(&self, later: &Index) -> u64 {
+    /// Its segments that a later index does without.
+    pub(crate) fn beside(&self, later: &Index) -> Vec<Other> {
         let kept = BTreeSet::from_iter(later.segments.iter().map(|live| Arc::as_ptr(&live.segment)));
         let gone = self.segments.iter().filter(|live| !kept.contains(&Arc::as_ptr(&live.segment)));
-        gone.map(|live| live.segment.bytes as u64).sum()
+        gone.map(|live| Other { since: live.since, bytes: live.segment.bytes as u64 }).collect()
     }
 
     /// Without an example.

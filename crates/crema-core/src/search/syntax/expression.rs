@@ -85,7 +85,8 @@ fn substring(args: &[Value]) -> Option<Value> {
         if count < 0.0 { all.checked_sub(-count as usize) } else { Some(all.min(count as usize)) }
     };
     let rest = text.slice(within(*start, text.len()).unwrap_or(text.len())..);
-    Some(Value::Text(rest.slice(..within(*len, rest.len()).unwrap_or(0))))
+    // A slice would keep the whole text.
+    Some(Value::Text(Bytes::copy_from_slice(&rest[..within(*len, rest.len()).unwrap_or(0)])))
 }
 
 impl Expression {

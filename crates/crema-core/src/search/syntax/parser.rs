@@ -101,7 +101,8 @@ impl<'p> Parser<'p> {
             self.query.scored.truncate(scored);
             inner.map(|inner| Condition::Not(inner.into()))
         } else if self.take("~") {
-            self.signed(b"~", fields)?.map(|_| Condition::And(Vec::new()))
+            // In Redis, it also takes a later `@user:{alice}`, which then filters nothing.
+            self.signed(b"~@", fields)?.map(|_| Condition::And(Vec::new()))
         } else if self.peek() == Some(b'@') {
             self.in_fields(fields)?
         } else {
