@@ -21,6 +21,8 @@ use crate::time::LogTime;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
+/// A new index does not know its [`super::Sizes`] yet. Its search only looks for mistakes in the query, and must be repeated.
+const UNBUILT_SCRATCH_BYTES: u64 = 1 << 20;
 const TOO_MANY_CHANGES: &str =
     "TRYAGAIN a node has no memory for all documents that have changed during the search: retry, or raise max_memory";
 
@@ -111,8 +113,10 @@ impl ShardView {
         let documents =
             frozen.map(|frozen| Documents { definition: &frozen.indexer.definition, load, cutoff: stamp.cutoff });
         let mut work = Work::new(budget.work.left().min(if is_short { SHORT_WORK } else { SEARCH_WORK }));
+        let is_unbuilt = frozen.is_some_and(|frozen| frozen.generation.is_none());
+        let scratch_bytes = if is_unbuilt { UNBUILT_SCRATCH_BYTES } else { self.scratch_bytes };
         // The client has reserved the room of its rows. Their orders can need as much again.
-        work.scratch = Scratch::limited_to(self.scratch_bytes.saturating_add((budget.room() as u64).saturating_mul(2)));
+        work.scratch = Scratch::limited_to(scratch_bytes.saturating_add((budget.room() as u64).saturating_mul(2)));
         let build = self.build.as_ref().filter(|_| !is_short && self.awaits_build());
         let bytes = ReplyBytes { room: budget.room(), most: budget.left() };
         let shard = Shard { definitions: &self.definitions, documents, index, build, scan: None, stamp, reply: bytes };
@@ -122,6 +126,7 @@ impl ShardView {
         let (reply, omitted_bytes) = match reply {
             _ if frozen.is_some_and(|frozen| frozen.moment.is_lost()) => return Ok(Reply::Nil),
             _ if self.has_too_many_changes() => (failed(TOO_MANY_CHANGES), 0),
+            Err(OpError::OutOfMemory) if is_unbuilt => return Ok(Reply::Nil),
             Err(OpError::OutOfMemory) => (failed(&self.lack_of_memory()), 0),
             reply => reply?,
         };
