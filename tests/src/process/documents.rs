@@ -62,12 +62,12 @@ impl Field {
     }
 }
 
-/// Sends all [`SEARCHES`], and ends the connection after the first reply, which it returns.
-pub fn abandon_searches(mut client: Client) -> std::io::Result<Value> {
+/// Sends all [`SEARCHES`], and ends the connection before the last reply. Returns the others.
+pub fn abandon_searches(mut client: Client) -> std::io::Result<Vec<Value>> {
     let mut bytes = Vec::new();
     SEARCHES.iter().for_each(|search| encode(&Vec::from_iter(search.split(' ').map(str::as_bytes)), &mut bytes));
     client.send(&bytes)?;
-    client.read()
+    SEARCHES[1..].iter().map(|_| client.read()).collect()
 }
 
 /// Whether the search has failed at one of its own bounds.

@@ -4,6 +4,7 @@ use super::documents::{self, Field, WORD_BYTES};
 use super::ports::Use;
 use super::resp::{Client, Value, encode};
 use super::{Cluster, Context, Failure, Keeps, Result};
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
 const REPLY: Duration = Duration::from_secs(120);
@@ -33,7 +34,7 @@ pub enum Form {
     Union,
     /// A pipeline of hashes with an index.
     Documents(Field),
-    /// Every fourth client writes texts again and again. The others search, and lose their connections.
+    /// Every fourth client writes texts again and again. Meanwhile the others search, and lose their connections.
     LostSearches,
     /// One search whose query is the value. It may fail at its bound.
     Query,
@@ -90,6 +91,7 @@ impl Flood {
             Form::Union | Form::Mset | Form::Query => 2,
             _ => total.div_ceil(self.clients * self.values * self.bytes),
         };
+        let writing = &AtomicUsize::new(self.clients.div_ceil(4));
         std::thread::scope(|scope| {
             let start = |(i, mut client): (usize, Client)| {
                 let flood =
@@ -99,15 +101,25 @@ impl Flood {
                         let first = ((round * self.clients + i) * self.values) as u64;
                         first..first + self.values as u64
                     });
-                    (0..rounds).try_for_each(|n| match self.form {
+                    let result = (0..rounds).try_for_each(|n| match self.form {
                         Form::Documents(field) => field.write(&mut client, numbers(n), (0, words)),
                         Form::LostSearches if i % 4 == 0 => {
                             Field::Text.write(&mut client, numbers(n % rounds.div_ceil(2)), (n as u64, words))
                         }
-                        Form::LostSearches => searched(documents::abandon_searches(connect(i)?)),
-                        Form::Query => searched(client.words(&["FT.SEARCH", "docs", &documents::words(0, words, '|')])),
+                        Form::LostSearches if writing.load(Relaxed) == 0 => Ok(()),
+                        Form::LostSearches => documents::abandon_searches(connect(i)?)
+                            .context("searching")?
+                            .into_iter()
+                            .try_for_each(searched),
+                        Form::Query => searched(
+                            client
+                                .words(&["FT.SEARCH", "docs", &documents::words(0, words, '|')])
+                                .context("searching")?,
+                        ),
                         _ => flood.round(&mut client, &format!("{prefix}:{i}:{n}"), value),
-                    })
+                    });
+                    writing.fetch_sub((i % 4 == 0).into(), Relaxed);
+                    result
                 })
             };
             let threads = Vec::from_iter(clients.into_iter().enumerate().map(start));
@@ -147,8 +159,8 @@ impl Flood {
     }
 }
 
-fn searched(reply: std::io::Result<Value>) -> Result<()> {
-    match reply.context("searching")? {
+fn searched(reply: Value) -> Result<()> {
+    match reply {
         Value::Error(text) if !documents::is_at_bound(&text) => Err(Failure::new(text)),
         _ => Ok(()),
     }

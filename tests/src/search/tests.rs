@@ -396,7 +396,8 @@ fn long_sort_values_and_rows_outside_of_the_result_fail_no_search() {
         "ft.aggregate i *=>[KNN\t1\t@v\t$v] load 1 @n apply @n*2 as m params 2 v AAA?AAB?AAC? dialect 2",
     ];
     let expected = lines.map(|line| shards.scan(&words(line)));
-    for slot in [5_000, 9_000] {
+    for slot in [None, Some(5_000), Some(9_000)] {
+        slot.into_iter().for_each(|slot| shards.split(Slot(slot)));
         shards
             .all
             .iter()
@@ -405,6 +406,20 @@ fn long_sort_values_and_rows_outside_of_the_result_fail_no_search() {
             assert_eq!((text(&shards.run(&words(line))), expected[0]), (text(expected), b'*'), "{line}");
             assert!(shards.largest_round < 1 << 20, "{line}: {} bytes", shards.largest_round);
         }
-        shards.split(Slot(slot));
     }
+}
+
+#[test]
+fn a_large_query_stops_early_before_the_build_of_its_index() {
+    let line = format!("ft.search i {}%", "word|".repeat(20_000));
+    let (mut shards, search) = (Shards::default(), OwnedArgs::new(words(&line)));
+    let Parsed::Index(call) = shards.parse(&search) else { unreachable!() };
+    let Next::Ask(ops, _) = Rounds::new(Rounds::request(call), (1, 1), 1, shards.version).take(Vec::new()) else {
+        unreachable!()
+    };
+    shards.run(&words("ft.create i schema t text"));
+    let early = shards.all[0].0.long_read(&ops, (shards.now, LogVersion::NEWEST)).unwrap();
+    // It has not come to the mistake at its end.
+    assert_eq!(early.run(1_000, usize::MAX), ReadResult::Reply(Reply::Nil));
+    assert!(text(&shards.run(&words(&line))).contains("fuzzy"));
 }

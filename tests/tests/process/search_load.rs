@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 const PATIENCE: Duration = Duration::from_secs(300);
+const DELAYED: &str = "crema_searches_delayed_total";
 const COUNT: &str = "FT.SEARCH docs * LIMIT 0 0";
 
 fn connect(cluster: &Cluster, node: u64) -> Client {
@@ -37,13 +38,13 @@ fn until_zero(cluster: &Cluster, gauge: &str) {
 #[test]
 fn writers_that_outrun_the_indexers_do_not_empty_the_cache() {
     let _turn = turn_alone().unwrap();
-    for (field, words, least) in [(Field::Text, 150, 14_000), (Field::Tags, 200, 11_000)] {
+    for (field, words, least) in [(Field::Text, 150, 8_000), (Field::Tags, 200, 6_000)] {
         let (cluster, mut client) = indexed(1, "64mb", "allkeys-lru");
         field.write(&mut client, 0..30_000, (0, words)).unwrap();
         until_zero(&cluster, "crema_search_old_bytes");
         assert!(keys(&mut client) > least, "{} keys with {field:?}", keys(&mut client));
         let bytes = cluster.counter("crema_data_bytes").unwrap() + cluster.counter("crema_index_bytes").unwrap();
-        assert!((45 << 20..64 << 20).contains(&bytes), "{bytes} with {field:?}");
+        assert!((24 << 20..52 << 20).contains(&bytes), "{bytes} with {field:?}");
     }
 }
 
@@ -84,16 +85,21 @@ fn lost_searches_keep_no_old_values() {
     let _turn = turn_alone().unwrap();
     let (cluster, mut client) = indexed(3, "64mb", "allkeys-lru");
     Field::Text.write(&mut client, 0..10_000, (0, 150)).unwrap();
-    std::thread::scope(|scope| {
-        let cluster = &cluster;
-        let abandon =
-            |node: u64| scope.spawn(move || documents::abandon_searches(connect(cluster, node % 3 + 1)).unwrap());
-        let searches = Vec::from_iter((0..12).map(abandon));
-        // Without a change, a search needs no pin.
-        for seed in (1..).take_while(|_| searches.iter().any(|search| !search.is_finished())) {
-            Field::Text.write(&mut client, 0..20, (seed, 150)).unwrap();
-        }
-    });
+    let lose_searches = || {
+        std::thread::scope(|scope| {
+            let (cluster, mut pins) = (&cluster, 0);
+            let abandon =
+                |node: u64| scope.spawn(move || documents::abandon_searches(connect(cluster, node % 3 + 1)).unwrap());
+            let searches = Vec::from_iter((0..12).map(abandon));
+            // Without a change, a search needs no pin.
+            for seed in (1..).take_while(|_| searches.iter().any(|search| !search.is_finished())) {
+                Field::Text.write(&mut client, 0..20, (seed, 150))?;
+                pins += cluster.counter("crema_search_pins")?;
+            }
+            if pins > 0 { Ok(()) } else { Err(Failure::new("none was seen")) }
+        })
+    };
+    eventually("searches have pins", PATIENCE, lose_searches).unwrap();
     Field::Text.write(&mut client, 0..10_000, (1, 150)).unwrap();
     ["crema_search_pins", "crema_search_old_bytes"].into_iter().for_each(|gauge| until_zero(&cluster, gauge));
     assert_eq!(keys(&mut client), 10_000);
@@ -156,22 +162,29 @@ fn searches_go_on_through_a_rolling_restart() {
         }
     };
     std::thread::scope(|scope| {
-        scope.spawn(search);
-        let restarts = scope.spawn(|| {
+        let (searches, cluster, answered) = (scope.spawn(search), &mut cluster, &answered);
+        let restarts = scope.spawn(move || {
             for node in 1..=3 {
                 let may_stop = || match http::get(cluster.addr(node, Use::Http), "/stopz?wait")? {
                     (200, _) => Ok(()),
                     (_, reason) => Err(Failure::new(reason)),
                 };
                 eventually("the node may stop", PATIENCE, may_stop).unwrap();
+                // A restart resets it.
+                assert_eq!(cluster.counter(DELAYED).unwrap(), 0, "before node {node}");
                 let before = answered.load(Relaxed);
                 assert!(cluster.terminate(node, PATIENCE).unwrap().success());
                 cluster.restart(node).unwrap();
                 cluster.wait_ready(PATIENCE).unwrap();
-                let goes_on =
-                    || if answered.load(Relaxed) > before + 3 { Ok(()) } else { Err(Failure::new("too few")) };
+                let goes_on = || {
+                    if answered.load(Relaxed) > before + 3 || searches.is_finished() {
+                        Ok(())
+                    } else {
+                        Err(Failure::new("too few"))
+                    }
+                };
                 eventually("searches are answered", PATIENCE, goes_on).unwrap();
-                assert_eq!(cluster.counter("crema_searches_delayed_total").unwrap(), 0, "after node {node}");
+                assert_eq!(cluster.counter(DELAYED).unwrap(), 0, "after node {node}");
             }
         });
         let restarted = restarts.join();

@@ -88,7 +88,7 @@ impl<K: Ord + Clone, V: Clone> SharedMap<K, V> {
 
     /// All keys in which the two can differ, some of them twice. After one change of a clone, these are few.
     pub(crate) fn unshared_keys<'a>(&'a self, other: &'a Self) -> impl Iterator<Item = &'a K> {
-        let is_shared = |(a, b): &(&Arc<BTreeMap<K, V>>, &Arc<BTreeMap<K, V>>)| Arc::ptr_eq(a, b);
+        let is_shared = |(a, b): &(&Arc<_>, &Arc<_>)| Arc::ptr_eq(a, b);
         let start = self.parts.iter().zip(&other.parts).take_while(is_shared).count();
         let rests = [&self.parts[start..], &other.parts[start..]];
         let end = rests[0].iter().rev().zip(rests[1].iter().rev()).take_while(is_shared).count();

@@ -8,6 +8,7 @@ use crate::operation::failure::Done;
 use crate::operation::work::Work;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 
 /// About the memory of a group, and of each of its keys and tallies, beside their values.
 const GROUP_BYTES: usize = 160;
@@ -198,11 +199,11 @@ impl Tally {
             }
             self.values.pop_first().inspect(|(order, value)| work.scratch.free(bytes(order, value)));
         }
-        if !self.values.contains_key(&order) {
+        if let Entry::Vacant(new) = self.values.entry(order) {
             // Its order is all that a count needs.
             let value = if let Function::CountDistinct = function { &Value::Null } else { value };
-            work.scratch.hold(bytes(&order, value))?;
-            self.values.insert(order, value.clone());
+            work.scratch.hold(bytes(new.key(), value))?;
+            new.insert(value.clone());
         }
         Ok(())
     }

@@ -148,7 +148,7 @@ impl Indexes {
         Arc::new(ShardView {
             definitions: self.definitions.clone(),
             build: unbuilt.map(|indexer| (indexer.settled_figures(), self.builds.progress(Some(indexer)))),
-            content: frozen.map_or(Content::NoIndex, Content::Frozen),
+            content: frozen.map(Box::new).map_or(Content::NoIndex, Content::Frozen),
             stamp: Stamp { range: table.range(), version, cutoff: times.start },
             estimate: times.end,
             scratch_bytes: self.totals.sizes().scratch_bytes,
@@ -245,8 +245,8 @@ impl Indexes {
         self.inherited_bytes = if paces_writes { self.inherited_bytes.min(waiting) } else { waiting };
     }
 
-    /// Whether the next upkeep should begin at once.
-    pub fn has_whole_batch(&self) -> bool {
+    /// Whether half a batch waits.
+    pub fn wants_upkeep_now(&self) -> bool {
         self.waiting_bytes() > self.totals.sizes().batch_bytes / 2
     }
 
@@ -261,7 +261,7 @@ impl Indexes {
         self.builds.is_busy() || self.lags_alone()
     }
 
-    /// The same, but not at a replica that has run for long.
+    /// Whether it lags after a restart or a snapshot, or with many changes. The first build of a new index does not count.
     pub fn lags_alone(&self) -> bool {
         self.totals.sums().rebuilding > 0 || self.inherited_bytes > LAGGING_BYTES
     }

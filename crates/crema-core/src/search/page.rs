@@ -42,6 +42,9 @@ pub(crate) struct Pager<'a> {
     reply: ReplyBytes,
 }
 
+/// A hit behind its order.
+type Ordered<'a> = (Vec<u8>, Hit<'a>);
+
 /// Gets a hit, its order, and its properties if they are known.
 type Visit<'v, 'a> = &'v mut dyn FnMut(Hit<'a>, &[u8], Option<Properties>, &mut Work) -> Done;
 
@@ -172,20 +175,14 @@ impl<'a> Pager<'a> {
         Outcome::Selected(Selected { found, page: self.division.page.clone(), holds })
     }
 
-    fn orders(&self, matches: usize, hits: Vec<(Vec<u8>, Hit<'_>)>) -> Part {
+    fn orders(&self, matches: usize, hits: Vec<Ordered<'_>>) -> Part {
         let mut rows = Vec::new();
         hits.iter().for_each(|(order, hit)| put(&mut rows, &row(*hit, order, Properties::default())));
         Part::new(self.selected(matches, Holds::Orders), rows.into())
     }
 
     /// `None` if the rows have more than `most_bytes`. The first `unused` ones get no properties.
-    fn load(
-        &self,
-        hits: &[(Vec<u8>, Hit<'a>)],
-        unused: usize,
-        most_bytes: usize,
-        work: &mut Work,
-    ) -> Done<Option<Rows>> {
+    fn load(&self, hits: &[Ordered<'a>], unused: usize, most_bytes: usize, work: &mut Work) -> Done<Option<Rows>> {
         let (mut rows, mut order) = (Rows::default(), Vec::new());
         for (position, (known, hit)) in hits.iter().enumerate() {
             let properties = if position < unused { None } else { self.properties(*hit, work)? }.unwrap_or_default();
@@ -211,7 +208,7 @@ impl<'a> Pager<'a> {
         Ok(result)
     }
 
-    fn lowest(&self, window: &Window, count: usize, work: &mut Work) -> Done<(usize, Vec<(Vec<u8>, Hit<'a>)>)> {
+    fn lowest(&self, window: &Window, count: usize, work: &mut Work) -> Done<(usize, Vec<Ordered<'a>>)> {
         self.best(window, with_bytes(count), None, work)
     }
 
@@ -222,7 +219,7 @@ impl<'a> Pager<'a> {
         (count, most_bytes): (usize, usize),
         hash: Option<fn(Hit<'_>) -> [u8; 8]>,
         work: &mut Work,
-    ) -> Done<(usize, Vec<(Vec<u8>, Hit<'a>)>)> {
+    ) -> Done<(usize, Vec<Ordered<'a>>)> {
         let (mut best, mut matches) = (Best::<([u8; 8], Vec<u8>), Hit<'_>>::new(count), 0);
         let bytes = Cell::new(0);
         self.each(window, work, &mut |hit, order, _, work| {

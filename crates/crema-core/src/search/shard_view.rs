@@ -42,7 +42,7 @@ pub(crate) struct ShardView {
 
 pub(super) enum Content {
     NoIndex,
-    Frozen(Frozen),
+    Frozen(Box<Frozen>),
     /// Its old values have exceeded their limit.
     Lost,
 }
@@ -126,6 +126,8 @@ impl ShardView {
         let (reply, omitted_bytes) = match reply {
             _ if frozen.is_some_and(|frozen| frozen.moment.is_lost()) => return Ok(Reply::Nil),
             _ if self.has_too_many_changes() => (failed(TOO_MANY_CHANGES), 0),
+            // As for too much work, it becomes a long read, which waits for the build.
+            Err(OpError::OutOfMemory) if is_unbuilt && is_short => return Err(OpError::TooManyElements),
             Err(OpError::OutOfMemory) if is_unbuilt => return Ok(Reply::Nil),
             Err(OpError::OutOfMemory) => (failed(&self.lack_of_memory()), 0),
             reply => reply?,

@@ -33,7 +33,7 @@ impl LagReports {
 pub(crate) struct Searches {
     /// Whether searches would wait at this node's replica.
     pub(crate) own_lags: bool,
-    /// The same, although no index is new. Then the other replicas have had the time to report their builds.
+    /// The same without new indexes, whose builds the other replicas may not have reported yet.
     pub(crate) own_lags_alone: bool,
     /// The other live nodes whose replicas lag, and those whose replicas do not.
     pub(crate) lagging: Vec<NodeId>,

@@ -104,7 +104,7 @@ impl Balance {
     ) {
         let lags = |to: &Member| searches.lagging.contains(&to.node) && !planted(Mutant::LeaderCannotSearch);
         better.sort_by_key(lags);
-        if !better.first().is_some_and(lags) {
+        if !better.first().is_some_and(lags) || patience == Duration::MAX {
             self.delayed.remove(&shard);
         }
         let is_patient = |since: &crema_core::MonoTime| now.mono.since(*since) < patience;

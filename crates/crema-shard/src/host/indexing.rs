@@ -89,8 +89,9 @@ impl Indexing {
                 let indexes = &mut group.data_mut()?.indexes;
                 indexes.set_sizes(sizes);
                 indexes.note_role(paces_writes);
-                indexes
-                    .limit_old_bytes(plan.old_bytes_of(indexes.old_bytes_of_searches(), old_bytes), &mut out.garbage);
+                if let Some(most) = plan.old_bytes_of(|| indexes.old_bytes_of_searches(), old_bytes) {
+                    indexes.limit_old_bytes(most, &mut out.garbage);
+                }
                 indexes.tick(has_reports, &mut out.garbage);
                 Some(indexes.is_busy())
             });
@@ -141,10 +142,9 @@ impl Indexing {
     pub(super) fn task_done(&mut self, worker: usize, cx: &mut Context) {
         let Some(task) = self.tasks.get_mut(worker).and_then(Option::take) else { return };
         cx.out.garbage.extend(task.take().into_iter().flatten().map(Kept::settle));
-        // Changes wait for the next tick, which makes larger segments, unless a whole batch waits.
-        let behind = self.tended.iter().filter(|shard| at_hand(cx, **shard).is_some_and(Indexes::has_whole_batch));
-        let behind = Vec::from_iter(behind.copied());
-        self.hurry(behind, cx);
+        // Changes wait for the next tick, which makes larger segments, unless they are many.
+        let due = self.tended.iter().filter(|shard| at_hand(cx, **shard).is_some_and(Indexes::wants_upkeep_now));
+        self.hurry(due.copied().collect(), cx);
         self.start(BUILDER, cx);
     }
 

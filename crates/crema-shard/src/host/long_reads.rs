@@ -87,7 +87,7 @@ impl LongReads {
     }
 
     pub(super) fn tick(&mut self, now: MonoTime) {
-        // The gateways of the others ask again.
+        // If further reads wait for a build, they are dropped, and their gateways repeat them.
         let mut places = 0..MAX_OPEN;
         let mut may_stay =
             |open: &Open| !open.has_awaited_build || matches!(open.stage, Stage::Sending) || places.next().is_some();

@@ -112,8 +112,10 @@ impl SearchPlan {
     }
 
     /// The old values of all shards may have as much as the scratch memory of one search. This is the part of one shard.
-    pub(crate) fn old_bytes_of(self, of_shard: u64, of_all: u64) -> u64 {
-        (u128::from(self.sizes.scratch_bytes) * u128::from(of_shard) / u128::from(of_all.max(1))) as u64
+    /// `None` while all fit.
+    pub(crate) fn old_bytes_of(self, of_shard: impl FnOnce() -> u64, of_all: u64) -> Option<u64> {
+        let most = self.sizes.scratch_bytes;
+        (of_all > most).then(|| (u128::from(most) * u128::from(of_shard()) / u128::from(of_all)) as u64)
     }
 }
 

@@ -102,7 +102,7 @@ impl<'p> Parser<'p> {
             inner.map(|inner| Condition::Not(inner.into()))
         } else if self.take("~") {
             // In Redis, it also takes a later `@user:{alice}`, which then filters nothing.
-            self.signed(b"~@", fields)?.map(|_| Condition::And(Vec::new()))
+            self.signed(b"~@(-", fields)?.map(|_| Condition::And(Vec::new()))
         } else if self.peek() == Some(b'@') {
             self.in_fields(fields)?
         } else {
