@@ -44,6 +44,7 @@ mod vector;
 
 pub use answer::{INDEX_EXISTS, UNKNOWN_INDEX};
 pub(crate) use in_job::{Job, execute};
+pub use index::set_own_pages_from;
 pub(crate) use indexer::Indexers;
 pub use indexes::Indexes;
 pub use limits::MAX_COMMAND_BYTES;

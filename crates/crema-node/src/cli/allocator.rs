@@ -13,6 +13,8 @@ const DELAY_VARIABLE: &str = "MIMALLOC_PURGE_DELAY";
 const RESTARTED_VARIABLE: &str = "_CREMA_RESTARTED";
 /// Huge pages make lookups in a large table faster, but a node leaves about 30 MB of them unused.
 const HUGE_PAGES_FROM_BYTES: u64 = 128 << 20;
+/// mimalloc gives an allocation above 512 KiB pages of its own.
+const OWN_PAGES_FROM_BYTES: usize = 513 * 1024;
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Between two returns of free pages.
 const RETURN_INTERVAL: Duration = Duration::from_millis(50);
@@ -27,6 +29,18 @@ static LEDGER: OnceLock<Arc<Ledger>> = OnceLock::new();
 
 pub(super) fn serve(ledger: &Arc<Ledger>) {
     LEDGER.get_or_init(|| ledger.clone());
+    advise_indexes();
+}
+
+fn returns_pages_at_once() -> bool {
+    std::env::var_os(DELAY_VARIABLE).is_some_and(|delay| delay == "0")
+}
+
+/// Only with [`WITH_LIMIT`] does the untouched part of an allocation take no memory.
+fn advise_indexes() {
+    let has_small_pages = std::env::var_os(HUGE_PAGES_VARIABLE).is_some_and(|allowed| allowed == "0");
+    let is_tuned = limited().is_some() && has_small_pages && returns_pages_at_once();
+    crema_core::search::set_own_pages_from(if is_tuned { OWN_PAGES_FROM_BYTES } else { 0 });
 }
 
 fn limited() -> Option<&'static Arc<Ledger>> {
@@ -62,8 +76,9 @@ pub(super) async fn follow_size_and_limit() {
         let is_limited = limited().is_some();
         is_large = is_large || system::resident_bytes().is_none_or(|bytes| bytes >= HUGE_PAGES_FROM_BYTES);
         allow_huge_pages(is_large && !is_limited);
+        advise_indexes();
         returning.take_if(|thread| thread.is_finished());
-        if is_limited && returning.is_none() && std::env::var_os(DELAY_VARIABLE).is_none_or(|delay| delay != "0") {
+        if is_limited && returning.is_none() && !returns_pages_at_once() {
             // After an error, the next check tries again.
             returning =
                 std::thread::Builder::new().name("crema-pages".to_owned()).spawn(return_pages_while_limited).ok();

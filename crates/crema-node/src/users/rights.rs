@@ -169,23 +169,17 @@ impl Selector {
             let Some(row) = table::named(name.as_bytes()) else { continue };
             let of_redis = Vec::from_iter(row.categories());
             let (old, new) = if wanted == Reading::Stored { (&of_redis[..], stored) } else { (stored, &of_redis[..]) };
-            let has_first_arg =
-                |rule: &[u8]| rule.strip_prefix(name.as_bytes()).is_some_and(|rest| rest.starts_with(b"|"));
-            // Whether the whole command is allowed, and the later rules for its first arguments.
             let verdict = |categories: &[&str], rules: &[(bool, Box<[u8]>)]| {
                 let is_in = |category: &[u8]| categories.iter().any(|own| own.as_bytes() == category);
                 let decides = |rule: &[u8]| rule.strip_prefix(b"@").map_or(rule == name.as_bytes(), is_in);
-                let last = rules.iter().rposition(|(_, rule)| decides(rule));
-                let later = rules[last.map_or(0, |last| last + 1)..].iter().filter(|(_, rule)| has_first_arg(rule));
-                (last.map_or(self.has_all, |last| rules[last].0), Vec::from_iter(later.cloned()))
+                rules.iter().rfind(|(_, rule)| decides(rule)).map_or(self.has_all, |(allows, _)| *allows)
             };
             let mut rules = Vec::from_iter(self.rules.iter().filter(|(_, rule)| **rule != *name.as_bytes()).cloned());
-            let rights = verdict(old, &self.rules);
-            if verdict(new, &self.rules) != rights {
-                rules.retain(|(_, rule)| !has_first_arg(rule));
-                rules.extend([(rights.0, name.as_bytes().into())].into_iter().chain(rights.1));
+            let allows = verdict(old, &self.rules);
+            if verdict(new, &self.rules) != allows {
+                rules.push((allows, name.as_bytes().into()));
                 self.rules = rules;
-            } else if verdict(new, &rules) == rights && verdict(old, &rules) != rights {
+            } else if verdict(new, &rules) == allows && verdict(old, &rules) != allows {
                 self.rules = rules;
             }
         }

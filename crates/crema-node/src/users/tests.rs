@@ -175,9 +175,6 @@ fn new_rules_give_the_search_rights_of_redis_and_stored_ones_keep_theirs() {
         ("+@all -@write", [1, 1, 1, 1, 0], [0, 1, 1, 1, 0]),
         ("+@all -@admin -@slow", [1, 1, 0, 1, 0], [0, 0, 0, 0, 0]),
         ("-ft._list +@read +ft.info", [0, 1, 0, 1, 0], [0, 1, 1, 1, 0]),
-        ("+@read +ft.info|i", [0, 1, 0, 1, 0], [0, 1, 1, 1, 0]),
-        ("+@all -@write +ft.create|i", [1, 1, 1, 1, 0], [1, 1, 1, 1, 0]),
-        ("+ft.search|i -@slow", [0, 0, 0, 1, 0], [0; 5]),
         ("(+@search ~*)", [1; 5], [1; 5]),
     ] {
         let (new, old) = (user(rules).unwrap(), User::stored(b"u", rules.as_bytes()));

@@ -149,10 +149,13 @@ fn a_document_larger_than_a_batch_waits_for_no_tick_and_locks_take_turns_with_wr
     assert!(s.world.now() - began < 1_000 * MS, "{} ms", (s.world.now() - began) / MS);
 
     s.world.conditions.task_time = 100 * MS;
-    let transactions = Vec::from_iter((0..20).map(|_| s.begin(NodeId(1), "hincrby a n 1; incr b; incr c")));
-    s.run(300);
-    assert_eq!(s.reply_to(NodeId(2), "hset a plain 1"), ":1");
-    assert!(transactions.iter().any(|(_, id, _)| !s.answers.contains_key(id)), "the write has waited for all");
+    let (mut transactions, mut writes) = (Vec::new(), Vec::new());
+    for step in 0..40 {
+        transactions.push(s.begin(NodeId(1), "hincrby a n 1; incr b; incr c"));
+        writes.extend((step == 10).then(|| s.begin(NodeId(2), "hset a plain 1")));
+        s.run(50);
+    }
+    assert!(s.answers.contains_key(&writes[0].1), "the write waits for all transactions");
     transactions.into_iter().for_each(|sent| assert!(s.text_of(sent).starts_with("*3")));
 }
 

@@ -3,6 +3,7 @@
 //! - A *code* has 8 bits for each dimension. With the length of what rounding has lost, it gives a lower bound of a distance.
 //! - A *sketch* has one bit for each dimension: whether it is above the segment's mean. It gives an estimate.
 
+use super::allocation::shrink;
 use crate::search::syntax::definition::Space;
 use crate::search::syntax::query::Probe;
 use crate::search::vector::{Metric, dot, length, prefetch, vectorised};
@@ -51,15 +52,6 @@ impl RoundedProbe {
         let (code, rounding) = round(&probe.vector, i16::MAX.into());
         RoundedProbe(code, rounding)
     }
-}
-
-/// Returns its bytes.
-pub(super) fn shrink<T: Clone>(list: &mut Vec<T>) -> usize {
-    // Allocators rarely shrink an allocation.
-    if list.capacity() > list.len() + list.len() / 32 {
-        *list = list.clone();
-    }
-    size_of::<T>() * list.capacity()
 }
 
 impl Codes {

@@ -4,6 +4,7 @@
 //!   changed keys --> marked as removed in the old segments --> a new segment --four of one size--> a larger one
 //! ```
 
+mod allocation;
 mod builder;
 mod codes;
 mod live;
@@ -24,6 +25,7 @@ use crate::slot::SlotRange;
 use crate::store::Table;
 use crate::store::history::Other;
 use crate::time::{LogTime, has_expired};
+pub use allocation::set_own_pages_from;
 use builder::Builder;
 use bytes::Bytes;
 use live::{LEAST_WEIGHT, LiveSegment, State};

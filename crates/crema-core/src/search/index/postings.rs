@@ -1,6 +1,6 @@
 //! Sorted terms, each with the documents that have it.
 
-use super::codes::shrink;
+use super::allocation::shrink;
 use crate::search::syntax::definition::FieldId;
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;

@@ -1,6 +1,7 @@
 //! A *segment* is the index of some documents. It never changes.
 
-use super::codes::{Codes, shrink};
+use super::allocation::shrink;
+use super::codes::Codes;
 use super::postings::{Doc, Lists, Postings};
 use crate::search::score::Size;
 use crate::search::syntax::definition::FieldId;
