@@ -193,7 +193,7 @@ pub(super) fn operations() -> Vec<(String, Op<'static>)> {
     add("Touch".to_owned(), crema_core::operation::inspect::Touch { key }.into());
     let call = IndexCall {
         db: 3,
-        style: crema_core::operation::search_index::Style::Resp3,
+        style: crema_core::operation::search_style::Style::Resp3,
         command: visible,
         allowed: IndexCall::ALL_KEYS,
     };
@@ -202,7 +202,7 @@ pub(super) fn operations() -> Vec<(String, Op<'static>)> {
     let list = crate::golden::FENCE_LIST;
     add("SetFences".to_owned(), crema_core::operation::fences::SetFences { slot: key.slot, process: 300, list }.into());
     add("RunScript.Searcher".to_owned(), call.in_job().into());
-    let escaped = IndexCall { style: crema_core::operation::search_index::Style::EscapedResp3, ..call };
+    let escaped = IndexCall { style: crema_core::operation::search_style::Style::EscapedResp3, ..call };
     add("RunScript.Searcher.Escaped".to_owned(), escaped.in_job().into());
     all.extend(collections::operations());
     all

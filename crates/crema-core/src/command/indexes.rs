@@ -1,7 +1,8 @@
 //! The commands of [`crate::search`]. Their shards check the options, because most depend on the definition.
 
 use super::call::{Caller, Command, Parsed, Parsing, Row, row};
-use crate::operation::search_index::{IndexCall, Style};
+use crate::operation::search_index::IndexCall;
+use crate::operation::search_style::Style;
 use crate::resp::encode::Proto;
 use crate::search::MAX_COMMAND_BYTES;
 use crate::syntax::flags::*;

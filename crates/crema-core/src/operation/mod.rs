@@ -40,6 +40,7 @@ mod scope;
 pub(crate) mod scratch;
 pub mod script;
 pub mod search_index;
+pub mod search_style;
 pub(crate) mod state;
 pub mod string;
 pub mod watch;

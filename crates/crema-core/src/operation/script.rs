@@ -45,7 +45,7 @@ pub enum Sender<'a> {
     /// The command is about an index, and needs no engine. Needs cluster version 17.
     Searcher {
         /// How it speaks.
-        style: super::search_index::Style,
+        style: super::search_style::Style,
         /// See [`super::search_index::IndexCall::allowed`].
         #[serde(borrow)]
         allowed: List<'a>,

@@ -2,12 +2,13 @@
 
 use super::scope::Scope;
 use super::script::{RunScript, Sender};
+use super::search_style::Style;
 use super::state::{Budget, State, View};
 use crate::error::{CodecError, OpError};
 use crate::reply::Reply;
 use crate::slot::{Slot, slots_of};
 use crate::syntax::List;
-use crate::version::{SEARCH_VERSION, SELECTION_VERSION};
+use crate::version::SEARCH_VERSION;
 use crate::wire;
 use serde::{Deserialize, Serialize};
 
@@ -24,41 +25,6 @@ pub struct IndexCall<'a> {
     /// The globs of the keys that the user may use for it. They must cover the prefixes of the index.
     #[serde(borrow)]
     pub allowed: List<'a>,
-}
-
-/// The protocol of a client, and how it writes parameters. The last two need cluster version 18.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Style {
-    /// Its parameters are literal.
-    Resp2,
-    /// The same in RESP3.
-    Resp3,
-    /// See [`Style::escapes_parameters`].
-    EscapedResp2,
-    /// The same in RESP3.
-    EscapedResp3,
-}
-
-impl Style {
-    pub(crate) fn new(is_resp3: bool, escapes_parameters: bool) -> Style {
-        match escapes_parameters {
-            true => [Style::EscapedResp2, Style::EscapedResp3][usize::from(is_resp3)],
-            false => [Style::Resp2, Style::Resp3][usize::from(is_resp3)],
-        }
-    }
-
-    pub(crate) fn is_resp3(self) -> bool {
-        matches!(self, Style::Resp3 | Style::EscapedResp3)
-    }
-
-    /// Whether a backslash in a word or tag of `PARAMS` escapes the next character, as in Redis.
-    pub(crate) fn escapes_parameters(self) -> bool {
-        matches!(self, Style::EscapedResp2 | Style::EscapedResp3)
-    }
-
-    pub(super) fn needs_version(self) -> u32 {
-        if self.escapes_parameters() { SELECTION_VERSION } else { SEARCH_VERSION }
-    }
 }
 
 impl<'a> IndexCall<'a> {

@@ -9,8 +9,9 @@
 use super::changes::{Change, Changes, Sums};
 use super::generation::{Generation, Recipe};
 use super::index::{Compaction, Figures, Index, Layout};
+use super::sizes::Sizes;
 use super::syntax::definition::Definition;
-use super::totals::{Share, Sizes, Totals};
+use super::totals::{Share, Totals};
 use crate::collection::Garbage;
 use crate::extras::shared_map::SharedMap;
 use crate::ids::LogIndex;
@@ -32,7 +33,7 @@ const TELLING_BYTES: u64 = 64 * 1024;
 pub(crate) struct Indexer {
     pub(super) definition: Arc<Definition>,
     pub(super) history: Arc<History>,
-    totals: Arc<Totals>,
+    totals: Arc<Totals<Indexer>>,
     state: Mutex<State>,
 }
 
@@ -92,7 +93,7 @@ pub(super) struct Frozen {
 impl Indexer {
     /// After a split or a merge, it goes on from what the `former` ones have of their slots. Otherwise it needs a build.
     pub(super) fn new(
-        (definition, totals): (Arc<Definition>, Arc<Totals>),
+        (definition, totals): (Arc<Definition>, Arc<Totals<Indexer>>),
         table: &mut TableWriter,
         former: Result<Vec<(&Indexer, SlotRange)>, Stage>,
     ) -> Arc<Indexer> {

@@ -5,8 +5,9 @@ use super::indexer::{IndexId, Indexer, Indexers, Stage};
 use super::part::{At, Round, Stamp};
 use super::pins::{OpenSearches, Pins};
 use super::shard_view::{Content, ShardView};
+use super::sizes::Sizes;
 use super::syntax::definition::Definition;
-use super::totals::{Sizes, Totals};
+use super::totals::Totals;
 use super::upkeep::{Kind, Upkeep};
 use crate::collection::Garbage;
 use crate::extras::Pin;
@@ -33,7 +34,7 @@ pub struct Indexes {
     all: Indexers,
     /// The same, by the numbers of their histories.
     by_history: BTreeMap<u64, Arc<Indexer>>,
-    totals: Arc<Totals>,
+    totals: Arc<Totals<Indexer>>,
     builds: Arc<Builds>,
     old_values: Arc<OldValues>,
     pins: Pins,

@@ -1,26 +1,8 @@
 //! Sums over the indexers of one replica, so that no tick has to visit thousands of them.
 
-use super::indexer::Indexer;
+use super::sizes::Sizes;
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
-
-/// What the memory of its node allows the indexes of one replica.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Sizes {
-    /// Of the documents in one upkeep, or in one step of a build.
-    pub batch_bytes: u64,
-    /// Of one segment, unless one document needs more.
-    pub segment_bytes: usize,
-    /// The scratch memory of one search, beside its reply.
-    pub scratch_bytes: u64,
-}
-
-/// For a node without a limit.
-impl Default for Sizes {
-    fn default() -> Sizes {
-        Sizes { batch_bytes: 16 << 20, segment_bytes: 32 << 20, scratch_bytes: 1 << 30 }
-    }
-}
 
 /// The figures of one indexer, or their sums.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -39,19 +21,25 @@ pub(super) struct Share {
     pub(super) due: Option<bool>,
 }
 
-#[derive(Debug, Default)]
-pub(super) struct Totals(Mutex<State>);
+#[derive(Debug)]
+pub(super) struct Totals<Indexer>(Mutex<State<Indexer>>);
 
-#[derive(Debug, Default)]
-struct State {
+#[derive(Debug)]
+struct State<Indexer> {
     sums: Share,
     sizes: Sizes,
     /// By [`Share::due`]. An indexer can be due no more.
     due: [VecDeque<Weak<Indexer>>; 2],
 }
 
-impl Totals {
-    fn state(&self) -> MutexGuard<'_, State> {
+impl<Indexer> Default for Totals<Indexer> {
+    fn default() -> Self {
+        Totals(State { sums: Share::default(), sizes: Sizes::default(), due: Default::default() }.into())
+    }
+}
+
+impl<Indexer> Totals<Indexer> {
+    fn state(&self) -> MutexGuard<'_, State<Indexer>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

@@ -40,22 +40,22 @@ pub(crate) struct Searches {
     pub(crate) others: Vec<NodeId>,
 }
 
-impl Context {
-    pub(crate) fn searches(&self, shard: ShardId, now: MonoTime) -> Searches {
-        let replica = self.replicas.get(shard).filter(|_| self.has_version(SELECTION_VERSION));
+impl Searches {
+    pub(crate) fn of(cx: &Context, shard: ShardId, now: MonoTime) -> Searches {
+        let replica = cx.replicas.get(shard).filter(|_| cx.has_version(SELECTION_VERSION));
         let own = replica.and_then(|replica| replica.group().data()).map(|data| &data.indexes);
-        let Some((own, state)) = own.filter(|indexes| !indexes.is_empty()).zip(self.state.as_ref()) else {
+        let Some((own, state)) = own.filter(|indexes| !indexes.is_empty()).zip(cx.state.as_ref()) else {
             return Searches::default();
         };
         let nodes = state.replicas(shard).iter().map(|member| member.node);
-        let live = nodes.filter(|node| *node != self.config.node && self.links.is_live(*node));
-        let (lagging, others) = live.partition(|node| self.lagging_indexes.has_from(*node, shard, now));
+        let live = nodes.filter(|node| *node != cx.config.node && cx.links.is_live(*node));
+        let (lagging, others) = live.partition(|node| cx.lagging_indexes.has_from(*node, shard, now));
         Searches { own_lags: own.lags(), own_lags_alone: own.lags_alone(), lagging, others }
     }
 
     /// The number of shards in which only this node can search, while another one catches up.
-    pub(crate) fn shards_searched_only_here(&self, now: MonoTime) -> usize {
+    pub(crate) fn count_only_here(cx: &Context, now: MonoTime) -> usize {
         let is_only = |all: &Searches| !all.own_lags && all.others.is_empty() && !all.lagging.is_empty();
-        self.replicas.iter().map(Replica::shard).map(|shard| self.searches(shard, now)).filter(is_only).count()
+        cx.replicas.iter().map(Replica::shard).map(|shard| Searches::of(cx, shard, now)).filter(is_only).count()
     }
 }

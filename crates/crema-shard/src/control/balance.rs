@@ -69,7 +69,7 @@ impl Balance {
             {
                 continue;
             }
-            let searches = cx.searches(shard, now.mono);
+            let searches = Searches::of(cx, shard, now.mono);
             // A leader that cannot search gives way to any replica that can.
             let gives_way = searches.own_lags_alone && !urgent && !merges(shard);
             let mut better =

@@ -1,7 +1,7 @@
 //! Brings the indexes of this node's replicas up to date on a few workers, and bounds their memory. See
 //! `docs/design/search.md`.
 
-use crate::context::Context;
+use crate::context::{Context, Searches};
 use crate::input::TaskId;
 use crate::memory::plan::SearchPlan;
 use crate::message::{Control, HELD_AT_ONCE};
@@ -76,7 +76,8 @@ impl Indexing {
 
     /// Divides the node's memory for upkeeps and searches.
     fn tick_indexes(&mut self, cx: &mut Context) {
-        let plan = SearchPlan::new(cx.replicas.max_memory(), || cx.replicas.data_bytes());
+        let data_bytes = || cx.replicas.iter().filter_map(Replica::size).map(|size| size.fixed + size.evictable).sum();
+        let plan = SearchPlan::new(cx.replicas.max_memory(), data_bytes);
         let all = || self.tended.iter().filter_map(|shard| indexes_of(cx.replicas.get(*shard)?));
         let sizes = plan.sizes(all().filter(|indexes| indexes.waiting_bytes() > 0).count());
         let (old_bytes, has_reports) =
@@ -120,7 +121,7 @@ impl Indexing {
             old_bytes: all().map(Indexes::old_bytes).sum(),
             pins: all().map(Indexes::pins).sum(),
             builds_left: all().filter_map(Indexes::build_progress).fold(0.0, |left, progress| left + 1.0 - progress),
-            shards_searched_only_here: cx.shards_searched_only_here(self.now),
+            shards_searched_only_here: Searches::count_only_here(cx, self.now),
         }
     }
 

@@ -31,8 +31,6 @@ pub(super) struct Reports {
     /// The next group led here that is reported to other nodes.
     next: usize,
     has_had_limit: bool,
-    /// See [`Replicas::data_bytes`].
-    own_bytes: u64,
     /// The most bytes of rival uploads of late, and their time.
     rivals: (u64, MonoTime),
 }
@@ -90,7 +88,6 @@ impl Replicas {
         let own: Vec<(ShardId, Usage)> = led.into_iter().filter_map(measure).collect();
         self.hear_usage(own.iter().copied(), now);
 
-        self.memory.own_bytes = self.iter().filter_map(Replica::size).map(|size| size.fixed + size.evictable).sum();
         let memory_of = |node| {
             // Writes can arrive before this node has registered its limit.
             let own = (node == self.options.node).then_some(self.options.memory.max_memory);
@@ -151,11 +148,6 @@ impl Replicas {
         };
         let limit = self.max_memory();
         limit != 0 && self.iter().map(bytes).sum::<u64>() > data_limit(limit) + limit / SNAPSHOT_PARTS
-    }
-
-    /// Of the keys and indexes here, at the last division of the memory.
-    pub(crate) fn data_bytes(&self) -> u64 {
-        self.memory.own_bytes
     }
 
     /// Whether writes wait for memory.

@@ -171,11 +171,6 @@ impl World {
         self.input(id, HostInput::Drain);
     }
 
-    /// See [`HostInput::HurryDrain`].
-    pub fn hurry_stop(&mut self, id: NodeId) {
-        self.input(id, HostInput::HurryDrain);
-    }
-
     /// Pauses the node. Its clocks continue.
     pub fn pause(&mut self, id: NodeId) {
         let at = self.now;

@@ -229,7 +229,7 @@ fn a_stop_waits_for_another_replica_that_can_search_until_its_time_runs_out() {
         );
         s.world.conditions.task_time = 0;
         if is_hurried {
-            s.world.hurry_stop(leader);
+            s.world.shell_input(leader, crema_shard::Input::HurryDrain);
         }
         let has_gone = |world: &World| world.leader(SHARD).is_some_and(|now| now != leader);
         s.wait(if is_hurried { 500 } else { 20_000 }, "another node leads", has_gone);

@@ -65,7 +65,7 @@ fn all_ops() -> Vec<Op<'static>> {
         Op::AskIndex(AskIndex {
             call: IndexCall {
                 db: 3,
-                style: crate::operation::search_index::Style::Resp3,
+                style: crate::operation::search_style::Style::Resp3,
                 command: IndexCall::ALL_KEYS,
                 allowed: IndexCall::ALL_KEYS,
             },

@@ -3,7 +3,7 @@
 use super::arguments::{Arguments, Keyword, bad, error, shown, unsupported};
 use super::stages::{self, Grouping, SortKey, Stage};
 use crate::operation::failure::Done;
-use crate::operation::search_index::Style;
+use crate::operation::search_style::Style;
 use crate::search::limits::{MAX_FIELDS, MAX_RESULTS, MAX_STAGES};
 use bytes::Bytes;
 use std::collections::BTreeMap;
@@ -43,7 +43,7 @@ pub(crate) struct Request<'a> {
     pub(crate) verb: Verb,
     pub(crate) query: &'a [u8],
     pub(crate) parameters: BTreeMap<&'a [u8], &'a [u8]>,
-    /// See [`Style::escapes_parameters`](crate::operation::search_index::Style::escapes_parameters).
+    /// See [`Style::escapes_parameters`](crate::operation::search_style::Style::escapes_parameters).
     pub(crate) has_escaped_parameters: bool,
     pub(crate) is_dialect_1: bool,
     pub(crate) is_verbatim: bool,
