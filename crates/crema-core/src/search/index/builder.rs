@@ -72,7 +72,7 @@ impl Builder {
 
     fn end_run(&mut self) {
         let run = std::mem::take(&mut self.run).finish();
-        self.bytes += run.terms.bytes() + run.lists.bytes();
+        self.bytes += run.bytes();
         self.runs.push(run);
     }
 

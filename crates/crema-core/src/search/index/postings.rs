@@ -2,6 +2,7 @@
 
 use super::allocation::shrink;
 use crate::search::syntax::definition::FieldId;
+use crate::task::announce_memory;
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 use std::ops::Range;
@@ -79,6 +80,10 @@ pub(super) struct Postings {
 }
 
 impl Postings {
+    pub(super) fn bytes(&self) -> usize {
+        self.terms.bytes() + self.lists.bytes()
+    }
+
     /// `new` gets the position of a source and one of its documents. Its results ascend from source to source.
     pub(super) fn merge(sources: &[&Postings], new: impl Fn(usize, Doc) -> Option<Doc>) -> Postings {
         let (terms, lists) = (sources.iter().map(|one| &one.terms), sources.iter().map(|one| &one.lists));
@@ -87,7 +92,7 @@ impl Postings {
             (at < sources[source].terms.len()).then(|| Reverse((sources[source].terms.get(at), source, at)))
         };
         let mut next = BinaryHeap::from_iter((0..sources.len()).filter_map(|source| term_at(source, 0)));
-        let mut list = Vec::<Posting>::new();
+        let (mut list, of_sources) = (Vec::<Posting>::new(), sources.iter().map(|one| one.bytes()).sum::<usize>());
         while let Some(Reverse((term, source, at))) = next.pop() {
             for old in sources[source].lists.get(at) {
                 let Some(posting) = new(source, old.doc).map(|doc| Posting { doc, ..*old }) else { continue };
@@ -97,8 +102,11 @@ impl Postings {
             }
             next.extend(term_at(source, at + 1));
             if !list.is_empty() && next.peek().is_none_or(|Reverse((other, ..))| *other != term) {
+                let before = of_sources + all.bytes();
                 all.terms.push(term);
                 all.lists.push(list.drain(..).as_slice());
+                // Its lists take memory only as they fill.
+                announce_memory(before as u64, (of_sources + all.bytes()) as u64);
             }
         }
         all
