@@ -219,7 +219,7 @@ impl Connection {
         let (sends, is_idle) = (self.state.sends.take().filter(|_| self.phase == Phase::Closing), self.is_idle());
         let (link, user) = (&self.link, &self.state.login.user);
         // Any change of the user ends it.
-        let is_same = |now: &Account| now.user.describe() == user.describe();
+        let is_same = |now: &Account| now.user.stored_rules() == user.stored_rules();
         let is_allowed = || link.info.is_program || link.front.users.accounts().get(&user.name).is_some_and(is_same);
         match sends {
             Some(Sends::Backup(flavour)) => sync::send(&link.front.backups, flavour, to, is_allowed).await,

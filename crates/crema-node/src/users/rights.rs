@@ -55,14 +55,24 @@ pub(super) struct Selector {
     has_all: bool,
     /// Whether it allows or forbids, and the name. They say what holds for the commands of later releases, too.
     rules: Vec<(bool, Box<[u8]>)>,
+    /// The commands whose rules only [`Selector::restate`] has added. Replies leave them out, and so show what was stored.
+    implied: Vec<&'static str>,
     keys: Vec<(Mode, Box<[u8]>)>,
     channels: Vec<Box<[u8]>>,
 }
 
 impl Default for Selector {
     fn default() -> Selector {
-        let ((first_args, rules, keys, channels), has_all) = (Default::default(), false);
-        Selector { commands: vec![false; table::rows().len()].into(), first_args, has_all, rules, keys, channels }
+        let ((first_args, rules, implied, keys, channels), has_all) = (Default::default(), false);
+        Selector {
+            commands: vec![false; table::rows().len()].into(),
+            first_args,
+            has_all,
+            rules,
+            implied,
+            keys,
+            channels,
+        }
     }
 }
 
@@ -89,7 +99,7 @@ impl Selector {
 
     fn set_all(&mut self, allows: bool) {
         self.commands.fill(allows);
-        (self.has_all, self.first_args, self.rules) = (allows, Vec::new(), Vec::new());
+        (self.has_all, self.first_args, self.rules, self.implied) = (allows, Vec::new(), Vec::new(), Vec::new());
     }
 
     fn add_keys(&mut self, rule: &[u8]) -> Result<(), &'static str> {
@@ -159,12 +169,14 @@ impl Selector {
         }
         let is_replaced = |known: &[u8]| known.strip_prefix(name).is_some_and(|rest| matches!(rest, [] | [b'|', ..]));
         self.rules.retain(|(_, known)| !is_replaced(known));
+        self.implied.retain(|implied| implied.as_bytes() != name);
         self.rules.push((allows, name.into()));
         Ok(())
     }
 
     /// Its rules have meant the other reading. Names single commands, so that they give the same rights in this one.
     pub(super) fn restate(&mut self, wanted: Reading) {
+        let mut implied = Vec::new();
         for (name, stored) in STORED_CATEGORIES {
             let Some(row) = table::named(name.as_bytes()) else { continue };
             let of_redis = Vec::from_iter(row.categories());
@@ -179,7 +191,11 @@ impl Selector {
             if verdict(new, &self.rules) != allows {
                 rules.push((allows, name.as_bytes().into()));
                 self.rules = rules;
-            } else if verdict(new, &rules) == allows && verdict(old, &rules) != allows {
+                implied.extend((wanted == Reading::OfRedis).then_some(name));
+            } else if (wanted == Reading::OfRedis || self.implied.contains(&name))
+                && verdict(new, &rules) == allows
+                && verdict(old, &rules) != allows
+            {
                 self.rules = rules;
             }
         }
@@ -189,6 +205,12 @@ impl Selector {
             // It has accepted each of them before.
             let _ = self.set_commands(allows, &name, true);
         }
+        self.implied = implied;
+    }
+
+    /// From now on, its rules give the same rights when they are typed again.
+    pub(super) fn show_implied_rules(&mut self) {
+        self.implied.clear();
     }
 
     pub(super) fn key_rules(&self) -> Vec<Vec<u8>> {
@@ -201,7 +223,9 @@ impl Selector {
     }
 
     pub(super) fn command_rules(&self) -> Vec<Vec<u8>> {
-        let rules = [(self.has_all, &b"@all"[..])].into_iter().chain(self.rules.iter().map(|(a, name)| (*a, &**name)));
+        let shown =
+            self.rules.iter().filter(|(_, name)| !self.implied.iter().any(|implied| implied.as_bytes() == &**name));
+        let rules = [(self.has_all, &b"@all"[..])].into_iter().chain(shown.map(|(a, name)| (*a, &**name)));
         rules.map(|(allows, name)| [if allows { b"+" } else { b"-" }, name].concat()).collect()
     }
 

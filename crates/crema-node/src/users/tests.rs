@@ -189,6 +189,10 @@ fn new_rules_give_the_search_rights_of_redis_and_stored_ones_keep_theirs() {
             }
         }
     }
-    let typed = user("+@read +@write").unwrap();
-    assert_eq!(User::stored(b"u", &typed.stored_rules()).describe(), typed.describe());
+    for rules in ["+@read +@write", "+@read +ft.info", "+@read +ft.info +ft._list", "+@all -@write"] {
+        let typed = user(rules).unwrap();
+        assert_eq!(User::stored(b"u", &typed.stored_rules()).describe(), typed.describe(), "{rules}");
+        let old = User::stored(b"u", rules.as_bytes());
+        assert_eq!([old.describe(), old.stored_rules()], [typed.describe(), typed.describe()], "{rules}");
+    }
 }

@@ -133,7 +133,9 @@ impl User {
     pub(crate) fn command_of_stored(line: &[u8]) -> Vec<u8> {
         let name = words(line).next().unwrap_or_default();
         let user = User::empty(Bytes::copy_from_slice(name)).with(words(line).skip(1), true);
-        user.map_or(line.to_vec(), |user| [name, &user.read_as_stored().describe()].join(&b' '))
+        let Ok(mut user) = user.map(User::read_as_stored) else { return line.to_vec() };
+        user.selectors.iter_mut().for_each(Selector::show_implied_rules);
+        [name, &user.describe()].join(&b' ')
     }
 
     /// Reads the result of [`User::for_scripts`].
