@@ -87,12 +87,10 @@ pub(super) async fn follow_size_and_limit() {
     }
 }
 
-/// mimalloc returns all free pages when an allocation fails, and has no other safe call for that. It also visits the
-/// pages of the calling thread, so this needs a thread without data.
+/// This needs a thread without data.
 fn return_pages_while_limited() {
     while let Some(ledger) = limited() {
-        let mut impossible = Vec::<u8>::new();
-        std::hint::black_box((impossible.try_reserve_exact(usize::MAX / 4).is_ok(), &impossible));
+        crate::memory::worker::return_free_pages();
         std::thread::sleep(if ledger.demand() > 0 { SHORT_RETURN_INTERVAL } else { RETURN_INTERVAL });
     }
 }

@@ -60,6 +60,10 @@ impl Tasks {
                 // The owner of the task finds no result after a panic.
                 let _ = catch_unwind(AssertUnwindSafe(|| runner.run()));
                 drop(reservation);
+                // Each thread would keep several MB of what its indexing has used.
+                if matches!(id, TaskId::Indexing(_)) && ledger.plan().is_some() {
+                    worker::return_free_pages();
+                }
                 unfinished.fetch_sub(1, AcqRel);
                 // An error means that the node stops.
                 let _ = results.send(Input::TaskDone(id));

@@ -25,6 +25,13 @@ pub(crate) fn begin(ledger: &Arc<Ledger>, is_read: bool) {
     crema_core::task::set_memory_gate(wait_for_scratch);
 }
 
+/// mimalloc returns all free pages when an allocation fails, and has no other safe call for that. It also visits the
+/// pages of the calling thread, so that must have few. Other allocators only fail.
+pub(crate) fn return_free_pages() {
+    let mut impossible = Vec::<u8>::new();
+    std::hint::black_box((impossible.try_reserve_exact(usize::MAX / 4).is_ok(), &impossible));
+}
+
 /// That of this thread, if so many bytes can endanger its promise.
 fn ledger_for(bytes: u64) -> Option<Arc<Ledger>> {
     let is_large = |ledger: &&Arc<Ledger>| ledger.plan().is_some_and(|plan| bytes > plan.margin());
