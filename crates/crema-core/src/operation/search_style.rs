@@ -10,7 +10,7 @@ pub enum Style {
     Resp2,
     /// The same in RESP3.
     Resp3,
-    /// See [`Style::escapes_parameters`].
+    /// A backslash in its parameters escapes the next character, as in Redis.
     EscapedResp2,
     /// The same in RESP3.
     EscapedResp3,
