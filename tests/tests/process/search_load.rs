@@ -7,9 +7,11 @@ use crema_tests::process::ports::Use;
 use crema_tests::process::resp::{Client, Value, encode};
 use crema_tests::process::{Cluster, Failure, Keeps, eventually, http, turn_alone};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 const PATIENCE: Duration = Duration::from_secs(300);
+/// A node looks at its memory many times in this time.
+const QUIET: Duration = Duration::from_secs(3);
 const DELAYED: &str = "crema_searches_delayed_total";
 const COUNT: &str = "FT.SEARCH docs * LIMIT 0 0";
 
@@ -57,7 +59,17 @@ fn a_late_page_of_a_full_cache_evicts_nothing() {
         assert_eq!(written.is_ok(), eviction == "allkeys-lru", "{written:?}");
         until_zero(&cluster, "crema_search_old_bytes");
         let mut client = connect(&cluster, 1);
-        let before = keys(&mut client);
+        // The eviction for the load can outlast it.
+        let mut before = keys(&mut client);
+        let mut quiet_since = Instant::now();
+        let is_at_rest = || {
+            let now = keys(&mut client);
+            if std::mem::replace(&mut before, now) != now {
+                quiet_since = Instant::now();
+            }
+            if quiet_since.elapsed() > QUIET { Ok(()) } else { Err(Failure::new("it has evicted keys of late")) }
+        };
+        eventually("the cache is at rest", PATIENCE, is_at_rest).unwrap();
         let Value::Array(page) = client.call(&format!("FT.SEARCH docs * SORTBY n LIMIT {} 10", before - 500)).unwrap()
         else {
             panic!("no page with {eviction}")
