@@ -9,8 +9,8 @@ use serde::{Deserialize, Serialize};
 
 /// Most fences of one node's process.
 pub const MAX_FENCES_OF_PROCESS: usize = 256;
-/// Beyond it, the oldest ones go. A process lifts its fences, unless it ends before.
-const MAX_FENCES: usize = 8 * MAX_FENCES_OF_PROCESS;
+/// A shard refuses further ones. Only a merge can exceed it, because no fence of a running process may go.
+pub const MAX_FENCES: usize = 8 * MAX_FENCES_OF_PROCESS;
 const SNAPSHOT_VERSION: u8 = 13;
 
 /// Some writes of one gateway.
@@ -39,16 +39,26 @@ impl Fences {
         self.0.iter().filter(move |(_, writes)| writes.shard == coordinator).copied()
     }
 
-    /// Replaces those of a process.
-    pub(crate) fn set(&mut self, process: u64, fences: Vec<FencedWrites>) {
-        self.0.retain(|(of, _)| *of != process);
+    /// Removes those of these processes.
+    pub(crate) fn lift(&mut self, processes: &[u64]) {
+        self.0.retain(|(of, _)| !processes.contains(of));
+    }
+
+    /// Replaces those of a process. Returns false, and changes nothing, if there is no room for the additional ones.
+    #[must_use]
+    pub(crate) fn set(&mut self, process: u64, fences: Vec<FencedWrites>) -> bool {
+        let of_others = self.0.iter().filter(|(of, _)| *of != process).count();
+        if of_others + fences.len() > MAX_FENCES.max(self.0.len()) {
+            return false;
+        }
+        self.lift(&[process]);
         self.unite(Fences(fences.into_iter().map(|writes| (process, writes)).collect()));
+        true
     }
 
     pub(crate) fn unite(&mut self, mut other: Fences) {
         other.0.retain(|fence| !self.0.contains(fence));
         self.0.append(&mut other.0);
-        self.0.drain(..self.0.len().saturating_sub(MAX_FENCES));
     }
 }
 
@@ -75,7 +85,7 @@ impl Part for Fences {
         if version >= SNAPSHOT_VERSION {
             self.0 = take(head)?;
         }
-        if self.0.len() <= MAX_FENCES { Ok(()) } else { Err(CodecError::TooLarge) }
+        Ok(())
     }
 }
 
@@ -95,12 +105,23 @@ mod tests {
     }
 
     #[test]
-    fn a_process_replaces_only_its_own_fences_and_the_oldest_ones_go() {
+    fn a_process_replaces_only_its_own_fences() {
         let mut fences = Fences::default();
-        [(1, 5), (2, 6), (1, 7)].into_iter().for_each(|(process, last)| fences.set(process, vec![writes(last)]));
+        assert!([(1, 5), (2, 6), (1, 7)].into_iter().all(|(process, last)| fences.set(process, vec![writes(last)])));
         assert_eq!(Vec::from_iter(fences.against(ShardId(1))), [(2, writes(6)), (1, writes(7))]);
         assert_eq!(fences.against(ShardId(2)).count(), 0);
-        (3..2 + MAX_FENCES as u64).for_each(|process| fences.set(process, vec![writes(1)]));
-        assert_eq!((fences.0.len(), fences.0[0].0), (MAX_FENCES, 1));
+    }
+
+    #[test]
+    fn a_full_shard_refuses_additional_fences_and_a_merge_loses_none() {
+        let mut fences = Fences(Vec::from_iter((1..=MAX_FENCES as u64).map(|process| (process, writes(1)))));
+        fences.unite(Fences(vec![(0, writes(1))]));
+        let full = fences.clone();
+        assert_eq!(full.0.len(), MAX_FENCES + 1);
+        assert!(!fences.set(1, vec![writes(2), writes(3)]) && !fences.set(u64::MAX, vec![writes(2)]));
+        assert_eq!(fences, full);
+        assert!(fences.set(1, vec![writes(2)]) && fences.set(2, Vec::new()));
+        fences.lift(&[3]);
+        assert!(fences.set(u64::MAX, vec![writes(2)]));
     }
 }

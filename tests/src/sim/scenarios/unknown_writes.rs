@@ -6,8 +6,10 @@ use super::merge_mutants::finds;
 use super::merges::has_shards;
 use super::*;
 use crate::sim::scripts::run_job;
-use crema_core::Slot;
 use crema_core::mutant::Mutant;
+use crema_core::operation::fences::{FenceList, SetFences};
+use crema_core::shard_state::fences::{FencedWrites, MAX_FENCES, MAX_FENCES_OF_PROCESS};
+use crema_core::{Slot, encode_ops};
 use crema_shard::shape::Change;
 
 /// It belongs to shard 3, and raises a key of shard 0.
@@ -55,6 +57,23 @@ impl Scenario {
     fn stays(&mut self, node: NodeId, key: &str, first: &ClientResult) -> bool {
         self.run(3_000);
         self.first_answer(node, key) == *first
+    }
+
+    /// Other processes set as many fences in shard 0 as it can have.
+    fn fill_with_fences(&mut self, node: NodeId) {
+        let fence = |last| FencedWrites { shard: ShardId(2), is_cross_shard_session: false, first: last, last };
+        let fences = (0..MAX_FENCES_OF_PROCESS as u64).map(fence).collect();
+        let list = &FenceList { fences, predecessors: Vec::new() }.encode();
+        for process in 1..=(MAX_FENCES / MAX_FENCES_OF_PROCESS) as u64 {
+            let (conn, ops) = (self.world.connect(), encode_ops(&[SetFences { slot: Slot(0), process, list }.into()]));
+            let token = self.world.submit(node, conn, "b", true, ops.unwrap(), PATIENCE).unwrap();
+            assert!(replied(&self.answer((conn, token), 1_000)));
+        }
+    }
+
+    /// How many fences shard 0 has against shard 3.
+    fn fences(&self) -> usize {
+        self.replica(self.leader()).unwrap().machine().data().unwrap().clock_and_fences_for(ShardId(3)).1.len()
     }
 }
 
@@ -121,6 +140,48 @@ fn a_healthy_shard_answers_at_once_and_then_refuses_the_script() {
 }
 
 #[test]
+fn the_fences_of_other_processes_displace_none() {
+    let (mut s, node, paused) = with_paused_script(1);
+    let first = s.first_answer(node, "b");
+    s.fill_with_fences(node);
+    s.world.resume(paused);
+    assert!(s.stays(node, "b", &first));
+}
+
+#[test]
+fn a_read_waits_for_the_write_itself_if_its_shard_has_no_room_for_a_fence() {
+    let (mut s, node, paused) = with_paused_script(1);
+    s.fill_with_fences(s.world.leader(ShardId(1)).unwrap());
+    assert!(s.reply_to(node, "get b").contains("not executed"));
+    s.world.resume(paused);
+    let first = s.first_answer(node, "b");
+    assert!(s.stays(node, "b", &first));
+}
+
+#[test]
+fn a_process_lifts_the_fences_of_its_predecessors() {
+    for durable in [0, 1_000] {
+        let mut s = cluster(Options { nodes: 5, durable, ..Options::default() });
+        let coordinator = s.world.leader(ShardId(3)).unwrap();
+        let node = s.world.ids().into_iter().find(|node| ![s.leader(), coordinator].contains(node)).unwrap();
+        let fence = |s: &mut Scenario| {
+            assert!(s.reply_to(node, "incr a").starts_with(':'));
+            s.run(3_000);
+            s.delay(node, s.world.leader(ShardId(3)).unwrap(), UNDECLARED);
+            s.first_answer(node, "b");
+        };
+        fence(&mut s);
+        s.world.kill(node);
+        s.world.start(node);
+        s.run(10_000);
+        assert!(s.fences() > 0, "{durable}");
+        fence(&mut s);
+        s.run(10_000);
+        assert_eq!(s.fences(), 0, "{durable}");
+    }
+}
+
+#[test]
 fn a_fence_follows_its_slots_through_a_split() {
     finds(Mutant::ChildForgetsFences, |seed| {
         let mut s = cluster(Options { seed, nodes: 4, replication: 1, ..Options::default() });
@@ -139,12 +200,10 @@ fn a_fence_follows_its_slots_through_a_split() {
 fn only_the_keys_of_a_plain_write_wait_and_fences_end_with_their_writes() {
     let (mut s, node, paused) = with_paused_script(1);
     s.first_answer(node, "b");
-    let fences =
-        |s: &Scenario| s.replica(node).unwrap().machine().data().unwrap().clock_and_fences_for(ShardId(3)).1.len();
-    assert!(fences(&s) > 0);
+    assert!(s.fences() > 0);
     s.world.resume(paused);
     s.run(3_000);
-    assert_eq!(fences(&s), 0);
+    assert_eq!(s.fences(), 0);
 
     s.lose(node, "incr a", &[paused]);
     let view = s.world.host(node).unwrap().view();

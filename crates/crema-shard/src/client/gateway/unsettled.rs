@@ -14,9 +14,9 @@ use bytes::Bytes;
 use crema_core::job::{JobRequest, UnsettledSlots};
 use crema_core::mutant::{Mutant, planted};
 use crema_core::operation::cross_shard::CrossShard;
-use crema_core::operation::fences::SetFences;
+use crema_core::operation::fences::{FenceList, MAX_PREDECESSORS, SetFences};
 use crema_core::shard_state::fences::{FencedWrites, MAX_FENCES_OF_PROCESS};
-use crema_core::{MonoTime, Op, OpsRef, Reply, SLOT_COUNT, ShardId, Slot, SlotRange};
+use crema_core::{Incarnation, MonoTime, Op, OpsRef, Process, Reply, SLOT_COUNT, ShardId, Slot, SlotRange};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -39,7 +39,7 @@ pub(super) struct Unsettled {
     /// The slots of blocking commands that a shard can still serve.
     waiters: Option<Slots>,
     /// What the next [`SetFences`] sends.
-    fences: Vec<FencedWrites>,
+    list: FenceList,
     /// The shards that may have fences of this node, and the last ones that they have confirmed.
     fenced: BTreeMap<ShardId, Stamp>,
     /// The sessions that need a further write, and those that have one on its way.
@@ -68,8 +68,9 @@ struct Stamp {
 }
 
 impl Unsettled {
-    pub(super) fn enable(&mut self, process: u64) {
-        self.process = Some(process);
+    pub(super) fn enable(&mut self, process: Process, past: &[Incarnation]) {
+        self.process = Some(process.tracker());
+        self.list.predecessors = process.predecessors(past).take(MAX_PREDECESSORS).map(|old| old.tracker()).collect();
     }
 
     pub(super) fn set_owners(&mut self, owners: &SlotMap) {
@@ -238,16 +239,16 @@ impl Unsettled {
         // With too many, requests wait until some sessions are settled.
         let stamp = (fences.len() <= MAX_FENCES_OF_PROCESS).then_some(Stamp { generation: self.generation, at: now });
         if stamp.is_some() {
-            self.fences = fences;
+            self.list.fences = fences;
         }
         for to in due.into_iter().filter(|to| flows.takes_requests(*to)) {
             let owned = self.owners.within(SlotRange::ALL).iter().find(|(_, shard)| Some(*shard) == to.shard());
             let ops = match owned {
                 Some((slots, shard)) => {
-                    if !self.fences.is_empty() {
+                    if !self.list.fences.is_empty() {
                         self.fenced.entry(*shard).or_default();
                     }
-                    let (slot, list) = (Slot(slots.start), &SetFences::list_of(&self.fences));
+                    let (slot, list) = (Slot(slots.start), &self.list.encode());
                     crema_core::encode_ops(&[SetFences { slot, process, list }.into()]).expect("the list is short")
                 }
                 None => empty_write(to),
