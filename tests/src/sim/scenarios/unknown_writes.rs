@@ -71,9 +71,11 @@ impl Scenario {
         }
     }
 
-    /// How many fences shard 0 has against shard 3.
+    /// How many fences all replicas have against shard 3.
     fn fences(&self) -> usize {
-        self.replica(self.leader()).unwrap().machine().data().unwrap().clock_and_fences_for(ShardId(3)).1.len()
+        let hosts = self.world.alive().into_iter().filter_map(|node| self.world.host(node));
+        let states = hosts.flat_map(|host| host.replicas().iter()).filter_map(|replica| replica.machine().data());
+        states.map(|state| state.clock_and_fences_for(ShardId(3)).1.len()).sum()
     }
 }
 
@@ -159,6 +161,20 @@ fn a_read_waits_for_the_write_itself_if_its_shard_has_no_room_for_a_fence() {
 }
 
 #[test]
+fn a_shard_that_was_down_when_the_write_was_settled_loses_its_fence_later() {
+    let (mut s, node, paused) = with_paused_script(1);
+    let fenced = s.world.leader(ShardId(1)).unwrap();
+    s.first_answer(node, "c");
+    s.world.isolate(fenced);
+    s.world.resume(paused);
+    s.run(10_000);
+    assert!(s.fences() > 0);
+    s.world.heal_cuts();
+    s.run(5_000);
+    assert_eq!(s.fences(), 0);
+}
+
+#[test]
 fn a_process_lifts_the_fences_of_its_predecessors() {
     for durable in [0, 1_000] {
         let mut s = cluster(Options { nodes: 5, durable, ..Options::default() });
@@ -192,7 +208,7 @@ fn a_fence_follows_its_slots_through_a_split() {
         let first = s.first_answer(node, "b");
         s.world.reshape(node, Change::Split(SHARD, Slot(100)));
         s.wait(500, "the split", |world| has_shards(world, 5));
-        s.stays(node, "b", &first)
+        s.stays(node, "b", &first) && s.fences() == 0
     });
 }
 
@@ -302,6 +318,6 @@ fn a_fence_stays_through_a_merge() {
         let first = s.first_answer(node, "c");
         s.world.reshape(node, Change::Merge(SHARD, ShardId(1)));
         s.wait(1_900, "the merge", |world| has_shards(world, 3));
-        s.stays(node, "c", &first)
+        s.stays(node, "c", &first) && s.fences() == 0
     });
 }

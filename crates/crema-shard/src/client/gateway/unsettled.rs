@@ -40,11 +40,13 @@ pub(super) struct Unsettled {
     waiters: Option<Slots>,
     /// What the next [`SetFences`] sends.
     list: FenceList,
-    /// The shards that may have fences of this node, and the last ones that they have confirmed.
+    /// The slots whose shards may have fences of this node. Fences follow their slots through splits and merges.
+    fenced_slots: Option<Slots>,
+    /// The last fences that each shard has confirmed.
     fenced: BTreeMap<ShardId, Stamp>,
     /// The sessions that need a further write, and those that have one on its way.
     wanted: BTreeSet<Destination>,
-    asked: BTreeMap<Destination, Option<Stamp>>,
+    asked: BTreeMap<Destination, Asked>,
     /// Since when scripts wait for each shard that they have not declared.
     awaited_since: BTreeMap<ShardId, MonoTime>,
     /// See [`Unsettled::take_change`].
@@ -58,6 +60,14 @@ struct UnknownWrites {
     last: u64,
     slots: Slots,
     is_cross_shard: bool,
+}
+
+/// What the success of an own write proves about fences.
+enum Asked {
+    Nothing,
+    Fenced(Stamp),
+    /// The slots that its shard had when it was sent.
+    Lifted(SlotRange),
 }
 
 /// Fences cover the writes that were unknown when they were made.
@@ -123,9 +133,20 @@ impl Unsettled {
         for writes in self.sessions.values().filter(|writes| writes.is_cross_shard) {
             self.cross_shard.get_or_insert_default().unite(&writes.slots);
         }
-        if self.cross_shard.is_none() {
-            self.wanted.extend(std::mem::take(&mut self.fenced).into_keys().map(Destination::Shard));
-        }
+        self.lift_needless_fences();
+    }
+
+    fn lift_needless_fences(&mut self) {
+        let (None, Some(fenced)) = (&self.cross_shard, &self.fenced_slots) else { return };
+        self.fenced.clear();
+        let shards = self.owners.within(SlotRange::ALL).iter().filter(|(slots, _)| fenced.intersects(*slots));
+        let due = shards.map(|(_, shard)| Destination::Shard(*shard)).filter(|to| !self.is_lifting(*to));
+        let due = Vec::from_iter(due);
+        self.wanted.extend(due);
+    }
+
+    fn is_lifting(&self, to: Destination) -> bool {
+        matches!(self.asked.get(&to), Some(Asked::Lifted(_)))
     }
 
     /// Whether [`Unsettled::blocker_of`] or [`Unsettled::has_unknown_write`] may have other results than at the last call.
@@ -215,6 +236,7 @@ impl Unsettled {
     /// Repeats what has failed.
     pub(super) fn tick(&mut self) {
         self.wanted.extend(self.sessions.keys());
+        self.lift_needless_fences();
         let mut awaited = std::mem::take(&mut self.awaited_since);
         awaited.retain(|shard, since| self.reaches(*shard, self.slots_of(*shard), *since));
         self.awaited_since = awaited;
@@ -243,26 +265,40 @@ impl Unsettled {
         }
         for to in due.into_iter().filter(|to| flows.takes_requests(*to)) {
             let owned = self.owners.within(SlotRange::ALL).iter().find(|(_, shard)| Some(*shard) == to.shard());
-            let ops = match owned {
-                Some((slots, shard)) => {
-                    if !self.list.fences.is_empty() {
-                        self.fenced.entry(*shard).or_default();
-                    }
+            let (ops, asked) = match owned {
+                Some(&(slots, _)) => {
                     let (slot, list) = (Slot(slots.start), &self.list.encode());
-                    crema_core::encode_ops(&[SetFences { slot, process, list }.into()]).expect("the list is short")
+                    let ops = crema_core::encode_ops(&[SetFences { slot, process, list }.into()]);
+                    (ops.expect("the list is short"), self.note_fences(slots, stamp))
                 }
-                None => empty_write(to),
+                None => (empty_write(to), Asked::Nothing),
             };
-            self.asked.insert(to, stamp.filter(|_| owned.is_some()));
+            self.asked.insert(to, asked);
             writes.push((to, ops));
         }
         writes
     }
 
+    /// The list is sent to the shard of these slots.
+    fn note_fences(&mut self, slots: SlotRange, stamp: Option<Stamp>) -> Asked {
+        if self.list.fences.is_empty() {
+            return Asked::Lifted(slots);
+        }
+        self.fenced_slots.get_or_insert_default().insert(slots);
+        stamp.map_or(Asked::Nothing, Asked::Fenced)
+    }
+
     pub(super) fn take_result(&mut self, to: Destination, result: &ClientResult) {
-        let stamp = self.asked.remove(&to).flatten().filter(|_| *result == ClientResult::Reply(Reply::Ok));
-        if let Some((stamp, fenced)) = stamp.zip(self.fenced.get_mut(&to.receiver())) {
-            (*fenced, self.has_changed) = (stamp, true);
+        let shard = to.receiver();
+        match self.asked.remove(&to).filter(|_| *result == ClientResult::Reply(Reply::Ok)) {
+            Some(Asked::Fenced(stamp)) if self.cross_shard.is_some() => {
+                self.fenced.insert(shard, stamp);
+                self.has_changed = true;
+            }
+            Some(Asked::Lifted(slots)) if slots == self.slots_of(shard) => {
+                self.fenced_slots = self.fenced_slots.take().and_then(|fenced| fenced.without(slots));
+            }
+            _ => {}
         }
     }
 }
@@ -302,6 +338,12 @@ impl Slots {
 
     fn insert(&mut self, slots: SlotRange) {
         Slots::masks(slots).for_each(|(word, mask)| self.0[word] |= mask);
+    }
+
+    /// `None` if no slot remains.
+    fn without(mut self, slots: SlotRange) -> Option<Slots> {
+        Slots::masks(slots).for_each(|(word, mask)| self.0[word] &= !mask);
+        self.intersects(SlotRange::ALL).then_some(self)
     }
 
     fn intersects(&self, slots: SlotRange) -> bool {
