@@ -491,7 +491,7 @@ impl Leader {
         self.tracking.caches_are_current(group, now)
     }
 
-    /// Whether answers wait because this leadership is new. The next leader would let them wait again.
+    /// See [`Tracking::awaits_trackers`].
     pub(crate) fn awaits_trackers(&self, now: MonoTime) -> bool {
         self.tracking.awaits_trackers(now)
     }

@@ -27,6 +27,8 @@ pub(super) struct Tracking {
     /// Start and first entry of this leadership. For the child of a split, the start is its first answer: its parent may
     /// have heard a tracker until then.
     began: (Option<MonoTime>, LogIndex),
+    /// Whether an answer or a message has waited in this leadership.
+    has_held: bool,
     /// With the entry that all trackers must know. Ascending.
     held: VecDeque<(LogIndex, Ticket, Answer)>,
     /// The same for messages: a subscriber may read its cache next.
@@ -101,10 +103,10 @@ impl Tracking {
         group.state().tracks().then(|| self.invalidated(group, now)).filter(|done| *done < Self::needed(group))
     }
 
-    /// Whether answers wait because this leadership is new. The next leader would let them wait again.
+    /// Whether answers wait because this leadership is new, or may still be on their way. The next leader would let their
+    /// requests wait again.
     pub(super) fn awaits_trackers(&self, now: MonoTime) -> bool {
-        !(self.held.is_empty() && self.messages.is_empty())
-            && self.began.0.is_some_and(|at| now.since(at) <= TRACKER_LEASE)
+        self.has_held && self.began.0.is_some_and(|at| now.since(at) <= 2 * TRACKER_LEASE)
     }
 
     /// The entry that trackers must know before the state may be seen.
@@ -133,6 +135,7 @@ impl Tracking {
             // The trackers talk to another leader now.
             out.host.answers.push((group.shard(), ticket, Answer::Lost));
         } else {
+            self.has_held = true;
             self.held.push_back((Self::needed(group), ticket, answer));
         }
     }
@@ -140,6 +143,7 @@ impl Tracking {
     /// The same for a message of the last applied entry.
     pub(super) fn publish(&mut self, group: &Group, message: (LoggedMessage, Bytes), now: MonoTime, out: &mut Effects) {
         let is_free = self.messages.is_empty() && self.caches_are_current(group, now);
+        self.has_held |= !is_free;
         match is_free || planted(Mutant::MessageBeforeInvalidation) {
             true => out.host.messages.push(message),
             false => self.messages.push_back((Self::needed(group), message)),

@@ -76,6 +76,26 @@ fn the_return_of_a_leadership_does_not_let_a_write_wait_for_a_lost_node_twice() 
     }
 }
 
+/// The next leader gives up its open reads as soon as it campaigns.
+#[test]
+fn the_return_of_a_leadership_does_not_overtake_the_answer_to_a_read() {
+    // The answer and the transfer must leave in the same tick, and arrive apart.
+    for (seed, phase) in (1..=4).flat_map(|seed| (0..1_100).step_by(50).map(move |phase| (seed, phase))) {
+        let mut s = Scenario::with_options(Options { seed, ..Options::default() }, |_| {});
+        let leader = s.leader();
+        let [lost, other] = s.others(leader);
+        cache(&mut s, lost);
+        time_of_write(&mut s, other, "0");
+        s.run(3_000 + phase);
+        s.world.isolate(lost);
+        s.transfer_leadership(other);
+        let conn = s.world.connect();
+        let read = s.ask(leader, conn, "k", &Command::Get, PATIENCE);
+        assert_eq!(s.answer(read, 1_200), Some(ClientResult::Reply(bulk("0"))), "{seed} {phase}");
+        s.wait(5_000, "the return", |w| w.leader(SHARD) == Some(leader));
+    }
+}
+
 #[test]
 fn no_shard_shows_a_cross_shard_write_while_a_cache_may_have_an_old_value_of_its_coordinator() {
     finds(Mutant::FinishBeforeInvalidation, |seed| {
