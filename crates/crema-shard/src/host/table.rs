@@ -103,8 +103,12 @@ impl Host {
         self.clients.follow_slots(cx, state, &before, now);
         self.transactions.follow_slots(has_ended);
         self.with_backups(now, |backups, cx| backups.slots_changed(cx, now));
-        for child in (known..state.shards.len() as u32).map(ShardId).filter(|id| known > 0 && !has_ended(*id)) {
+        for child in (known..state.shards.len() as u32).map(ShardId).filter(|id| !has_ended(*id)) {
+            // The tracker had no place for a leader that was elected before this table.
             self.leadership_changed(child, now);
+            if known == 0 {
+                continue;
+            }
             // Its first leader is on the node of its parent's leader.
             let parent =
                 state.shard(child).and_then(|child| child.origin).map(|origin| self.cx.leaders.claim(origin.parent));

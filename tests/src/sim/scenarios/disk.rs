@@ -3,7 +3,7 @@
 use super::{SHARD, Scenario, bulk, replica, set};
 use crate::sim::model::Command;
 use crate::sim::world::{DiskError, MS, Options, World};
-use crema_core::Reply;
+use crema_core::{NodeId, Reply, ShardId};
 use crema_shard::ClientResult;
 
 fn durable() -> Scenario {
@@ -206,4 +206,24 @@ fn a_node_exits_when_its_disk_fails_and_keeps_acknowledged_writes() {
             }
         }
     }
+}
+
+/// A node without a replica of the meta group restarts without a table.
+#[test]
+fn a_node_that_is_elected_before_it_has_a_table_routes_to_its_own_replicas() {
+    let mut s = Scenario::with_shards(Options { nodes: 9, shards: 27, durable: 1_000, ..Options::default() }, |_| {});
+    s.run(3_000);
+    let has_meta = |node: &NodeId| s.world.host(*node).unwrap().replicas().get(ShardId::META).is_some();
+    let (keepers, others): (Vec<_>, Vec<_>) = s.world.ids().into_iter().partition(has_meta);
+    s.world.ids().into_iter().for_each(|node| drop(s.world.kill(node)));
+
+    others.into_iter().for_each(|node| s.world.start(node));
+    let elected = |w: &World| (0..27).map(ShardId).find_map(|shard| Some((shard, w.leader(shard)?)));
+    s.wait(5_000, "an election", |w| elected(w).is_some());
+    let (shard, leader) = elected(&s.world).unwrap();
+
+    keepers.into_iter().for_each(|node| s.world.start(node));
+    let route = |w: &World| w.host(leader)?.view().shard(shard).map(|route| route.leader);
+    s.wait(2_000, "the table", |w| route(w).is_some());
+    assert_eq!(route(&s.world), Some(Some(leader)));
 }
