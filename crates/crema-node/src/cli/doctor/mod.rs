@@ -167,8 +167,8 @@ fn certificates(node: &NodeConfig) -> impl Iterator<Item = Check> {
 
 /// Names the listed certificates whose clients are refused, and judges that of `--cert-file`.
 fn client_certificates(args: &DoctorArgs, node: &NodeConfig) -> Vec<Check> {
-    const ACTION: &str =
-        "Issue new certificates, or correct the list. Until then, set tls_lenient_client_check = true.";
+    const ACTION: &str = "Issue new certificates, or correct the list. Until then, tls_lenient_client_check = true \
+        admits the clients that release 0.3.0 has accepted.";
     let Some(pem) = node.client_authorities().and_then(|file| file.read().ok()) else { return Vec::new() };
     let (listed, now) = (Listed::of(&pem.0), UnixTime::now());
     let mut checks =
