@@ -1,7 +1,8 @@
 #!/usr/bin/env bash
 # Runs programs with real frameworks on a cluster, and kills a node meanwhile.
-# Usage: tests/frameworks/run.sh target/release/crema [PATTERN]
+# Usage: tests/frameworks/run.sh target/release/crema [PATTERN [EXCEPT]]
 # PATTERN selects frameworks by name. It is a regular expression that ignores case, such as 'lock|limit'.
+# EXCEPT leaves out frameworks in the same way.
 # CREMA_PACKAGES names a directory that keeps the installed packages for the next run.
 # CREMA_NODES is the number of nodes, 3 by default. CREMA_SHARDS is that of the shards, 16 by default.
 # CREMA_PORT is the first of 50 ports for the cluster.
@@ -9,7 +10,7 @@
 set -euo pipefail
 
 crema=$(realpath "$1")
-pattern=${2:-}
+pattern=${2:-} except=${3:-^$}
 port=${CREMA_PORT:-16379}
 temp=$(mktemp -d)
 packages=$(realpath -m "${CREMA_PACKAGES:-$temp/packages}")
@@ -73,7 +74,7 @@ fail() {
 run() {
   local name=$1 version=$2 fault=$3 result=ok leader first victim urls=
   shift 3
-  grep -qiE -e "$pattern" <<<"$name" || return 0
+  grep -iE -e "$pattern" <<<"$name" | grep -qviE -e "$except" || return 0
   runs=$((runs + 1))
   printf '\n%s %s\n' "$name" "$version"
   rm -f started killed moved
