@@ -95,8 +95,8 @@ use operations::operations;
 const SHARD: ShardId = ShardId(3);
 const FENCED: crema_core::shard_state::fences::FencedWrites =
     crema_core::shard_state::fences::FencedWrites { shard: SHARD, is_cross_shard_session: true, first: 0, last: 300 };
-/// A list that has only [`FENCED`], and the predecessor 7.
-const FENCE_LIST: &[u8] = &[1, 3, 1, 0, 0xac, 2, 1, 7];
+/// A list that has only [`FENCED`].
+const FENCE_LIST: &[u8] = &[1, 3, 1, 0, 0xac, 2];
 const AUTHOR: crema_core::shard_state::author::Author = crema_core::shard_state::author::Author::Write {
     coordinator: Some(crema_core::ShardId(3)),
     session: crema_core::SessionId(300),

@@ -118,13 +118,6 @@ impl Process {
         self.boot > 0
     }
 
-    /// Earlier processes of its node, the latest first. `past` has the ended incarnations, the latest last. Only a
-    /// process without a disk is known of those.
-    pub fn predecessors(self, past: &[Incarnation]) -> impl Iterator<Item = Process> {
-        let of_past = past.iter().rev().map(|incarnation| Process { incarnation: *incarnation, boot: 0 });
-        (1..self.boot).rev().map(move |boot| Process { boot, ..self }).chain(of_past)
-    }
-
     /// Names its sessions, see [`crate::encode_open_session`].
     pub fn gateway(&self) -> Incarnation {
         const ODD: u128 = 0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835;

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 /// Most fences of one node's process.
 pub const MAX_FENCES_OF_PROCESS: usize = 256;
-/// A shard refuses further ones. Only a merge can exceed it, because no fence of a running process may go.
+/// A shard refuses further ones. Only a merge can exceed it, because only its own process may lift a fence.
 pub const MAX_FENCES: usize = 8 * MAX_FENCES_OF_PROCESS;
 const SNAPSHOT_VERSION: u8 = 13;
 
@@ -39,11 +39,6 @@ impl Fences {
         self.0.iter().filter(move |(_, writes)| writes.shard == coordinator).copied()
     }
 
-    /// Removes those of these processes.
-    pub(crate) fn lift(&mut self, processes: &[u64]) {
-        self.0.retain(|(of, _)| !processes.contains(of));
-    }
-
     /// Replaces those of a process. Returns false, and changes nothing, if there is no room for the additional ones.
     #[must_use]
     pub(crate) fn set(&mut self, process: u64, fences: Vec<FencedWrites>) -> bool {
@@ -51,7 +46,7 @@ impl Fences {
         if of_others + fences.len() > MAX_FENCES.max(self.0.len()) {
             return false;
         }
-        self.lift(&[process]);
+        self.0.retain(|(of, _)| *of != process);
         self.unite(Fences(fences.into_iter().map(|writes| (process, writes)).collect()));
         true
     }
@@ -120,8 +115,7 @@ mod tests {
         assert_eq!(full.0.len(), MAX_FENCES + 1);
         assert!(!fences.set(1, vec![writes(2), writes(3)]) && !fences.set(u64::MAX, vec![writes(2)]));
         assert_eq!(fences, full);
-        assert!(fences.set(1, vec![writes(2)]) && fences.set(2, Vec::new()));
-        fences.lift(&[3]);
+        assert!(fences.set(1, vec![writes(2)]) && fences.set(2, Vec::new()) && fences.set(3, Vec::new()));
         assert!(fences.set(u64::MAX, vec![writes(2)]));
     }
 }

@@ -117,8 +117,7 @@ impl Clients {
             self.gateway.allow_replacing();
         }
         if state.cluster_version >= crema_core::version::FENCE_VERSION {
-            let past = state.nodes.get(&cx.config.node).map_or(&[][..], |record| &record.past);
-            self.gateway.remember_unknown_writes(cx.config.process(), past);
+            self.gateway.remember_unknown_writes(cx.config.process().tracker());
         }
     }
 

@@ -273,7 +273,7 @@ impl Recorder {
                 crema_core::operation::search_index::PinIndex { db: key.db, name: name.as_bytes(), id: 1 }.into()
             }
             ["!set-fences", process, which] => {
-                let list = if which == "some" { crate::golden::FENCE_LIST } else { &[0, 0] };
+                let list = if which == "some" { crate::golden::FENCE_LIST } else { &[0] };
                 crema_core::operation::fences::SetFences { slot, process: number(process), list }.into()
             }
             ["!set-all", ..] => SetAll { db: key.db, pairs: List::Args(args, 1) }.into(),

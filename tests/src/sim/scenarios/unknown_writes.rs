@@ -7,7 +7,7 @@ use super::merges::has_shards;
 use super::*;
 use crate::sim::scripts::run_job;
 use crema_core::mutant::Mutant;
-use crema_core::operation::fences::{FenceList, SetFences};
+use crema_core::operation::fences::SetFences;
 use crema_core::shard_state::fences::{FencedWrites, MAX_FENCES, MAX_FENCES_OF_PROCESS};
 use crema_core::{Slot, encode_ops};
 use crema_shard::shape::Change;
@@ -62,8 +62,8 @@ impl Scenario {
     /// Other processes set as many fences in shard 0 as it can have.
     fn fill_with_fences(&mut self, node: NodeId) {
         let fence = |last| FencedWrites { shard: ShardId(2), is_cross_shard_session: false, first: last, last };
-        let fences = (0..MAX_FENCES_OF_PROCESS as u64).map(fence).collect();
-        let list = &FenceList { fences, predecessors: Vec::new() }.encode();
+        let fences = Vec::from_iter((0..MAX_FENCES_OF_PROCESS as u64).map(fence));
+        let list = &SetFences::list_of(&fences);
         for process in 1..=(MAX_FENCES / MAX_FENCES_OF_PROCESS) as u64 {
             let (conn, ops) = (self.world.connect(), encode_ops(&[SetFences { slot: Slot(0), process, list }.into()]));
             let token = self.world.submit(node, conn, "b", true, ops.unwrap(), PATIENCE).unwrap();
@@ -175,26 +175,23 @@ fn a_shard_that_was_down_when_the_write_was_settled_loses_its_fence_later() {
 }
 
 #[test]
-fn a_process_lifts_the_fences_of_its_predecessors() {
-    for durable in [0, 1_000] {
-        let mut s = cluster(Options { nodes: 5, durable, ..Options::default() });
-        let coordinator = s.world.leader(ShardId(3)).unwrap();
-        let node = s.world.ids().into_iter().find(|node| ![s.leader(), coordinator].contains(node)).unwrap();
-        let fence = |s: &mut Scenario| {
-            assert!(s.reply_to(node, "incr a").starts_with(':'));
-            s.run(3_000);
-            s.delay(node, s.world.leader(ShardId(3)).unwrap(), UNDECLARED);
-            s.first_answer(node, "b");
-        };
-        fence(&mut s);
+fn a_fence_stays_through_a_restart_of_its_node() {
+    let holds = |seed| {
+        let mut s = cluster(Options { seed, nodes: 4, replication: 1, durable: 1_000, ..Options::default() });
+        let [fenced, node, paused] = [0, 1, 3].map(|shard| s.world.leader(ShardId(shard)).unwrap());
+        s.lose(node, UNDECLARED, &[paused]);
+        let first = s.first_answer(node, "b");
         s.world.kill(node);
         s.world.start(node);
-        s.run(10_000);
-        assert!(s.fences() > 0, "{durable}");
-        fence(&mut s);
-        s.run(10_000);
-        assert_eq!(s.fences(), 0, "{durable}");
-    }
+        s.run(3_000);
+        // The new process settles this write by sending its own fences.
+        s.lose(node, "incr {b}x", &[fenced]);
+        s.world.resume(fenced);
+        s.first_answer(node, "{b}x");
+        s.world.resume(paused);
+        s.stays(node, "b", &first)
+    };
+    assert!((1..=3).all(holds));
 }
 
 #[test]

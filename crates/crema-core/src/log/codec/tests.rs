@@ -59,7 +59,7 @@ fn all_ops() -> Vec<Op<'static>> {
         Op::IdleTime(crate::operation::inspect::IdleTime { key }),
         Op::Touch(crate::operation::inspect::Touch { key }),
         Op::KeyLocks(crate::operation::key_locks::KeyLocks { slot: key.slot, growth: 300, read: &[7; 16] }),
-        Op::SetFences(crate::operation::fences::SetFences { slot: key.slot, process: 300, list: &[1, 3, 1, 0, 9, 0] }),
+        Op::SetFences(crate::operation::fences::SetFences { slot: key.slot, process: 300, list: &[1, 3, 1, 0, 9] }),
         Op::DbSize(DbSize { db: 3 }),
         Op::PinIndex(PinIndex { db: 3, name: b"i", id: u128::MAX }),
         Op::AskIndex(AskIndex {

@@ -51,7 +51,7 @@ use crate::slot_map::SlotMap;
 use crate::tracker::Target;
 use bytes::Bytes;
 use crema_core::{
-    Incarnation, MonoTime, NodeId, Process, Run, Seq, SessionId, SessionTag, ShardId, Slot, SlotRange, Term, WallTime,
+    Incarnation, MonoTime, NodeId, Run, Seq, SessionId, SessionTag, ShardId, Slot, SlotRange, Term, WallTime,
 };
 use flow::Event;
 use flows::Flows;
@@ -192,9 +192,9 @@ impl Gateway {
 
     // ---- unknown writes ----------------------------------------------------------------------------------------
 
-    /// From now on, requests wait for the unknown writes of their keys. `past` has the ended incarnations of this node.
-    pub(crate) fn remember_unknown_writes(&mut self, process: Process, past: &[Incarnation]) {
-        self.lanes.admission.unsettled.enable(process, past);
+    /// From now on, requests wait for the unknown writes of their keys. `process` names this node in fences.
+    pub(crate) fn remember_unknown_writes(&mut self, process: u64) {
+        self.lanes.admission.unsettled.enable(process);
     }
 
     /// The slots of the blocking commands that have ended as unknown, while their shards can still serve them.

@@ -14,9 +14,9 @@ use bytes::Bytes;
 use crema_core::job::{JobRequest, UnsettledSlots};
 use crema_core::mutant::{Mutant, planted};
 use crema_core::operation::cross_shard::CrossShard;
-use crema_core::operation::fences::{FenceList, MAX_PREDECESSORS, SetFences};
+use crema_core::operation::fences::SetFences;
 use crema_core::shard_state::fences::{FencedWrites, MAX_FENCES_OF_PROCESS};
-use crema_core::{Incarnation, MonoTime, Op, OpsRef, Process, Reply, SLOT_COUNT, ShardId, Slot, SlotRange};
+use crema_core::{MonoTime, Op, OpsRef, Reply, SLOT_COUNT, ShardId, Slot, SlotRange};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -39,7 +39,7 @@ pub(super) struct Unsettled {
     /// The slots of blocking commands that a shard can still serve.
     waiters: Option<Slots>,
     /// What the next [`SetFences`] sends.
-    list: FenceList,
+    fences: Vec<FencedWrites>,
     /// The slots whose shards may have fences of this node. Fences follow their slots through splits and merges.
     fenced_slots: Option<Slots>,
     /// The last fences that each shard has confirmed.
@@ -78,9 +78,8 @@ struct Stamp {
 }
 
 impl Unsettled {
-    pub(super) fn enable(&mut self, process: Process, past: &[Incarnation]) {
-        self.process = Some(process.tracker());
-        self.list.predecessors = process.predecessors(past).take(MAX_PREDECESSORS).map(|old| old.tracker()).collect();
+    pub(super) fn enable(&mut self, process: u64) {
+        self.process = Some(process);
     }
 
     pub(super) fn set_owners(&mut self, owners: &SlotMap) {
@@ -261,13 +260,13 @@ impl Unsettled {
         // With too many, requests wait until some sessions are settled.
         let stamp = (fences.len() <= MAX_FENCES_OF_PROCESS).then_some(Stamp { generation: self.generation, at: now });
         if stamp.is_some() {
-            self.list.fences = fences;
+            self.fences = fences;
         }
         for to in due.into_iter().filter(|to| flows.takes_requests(*to)) {
             let owned = self.owners.within(SlotRange::ALL).iter().find(|(_, shard)| Some(*shard) == to.shard());
             let (ops, asked) = match owned {
                 Some(&(slots, _)) => {
-                    let (slot, list) = (Slot(slots.start), &self.list.encode());
+                    let (slot, list) = (Slot(slots.start), &SetFences::list_of(&self.fences));
                     let ops = crema_core::encode_ops(&[SetFences { slot, process, list }.into()]);
                     (ops.expect("the list is short"), self.note_fences(slots, stamp))
                 }
@@ -281,7 +280,7 @@ impl Unsettled {
 
     /// The list is sent to the shard of these slots.
     fn note_fences(&mut self, slots: SlotRange, stamp: Option<Stamp>) -> Asked {
-        if self.list.fences.is_empty() {
+        if self.fences.is_empty() {
             return Asked::Lifted(slots);
         }
         self.fenced_slots.get_or_insert_default().insert(slots);
