@@ -167,6 +167,17 @@ fn is_failure(end: &End) -> bool {
     error_of(end).is_some_and(|text| FAILURES.iter().any(|code| text.starts_with(code)))
 }
 
+fn is_refused(end: &End) -> bool {
+    error_of(end).is_some_and(|text| text.starts_with(AFTER_FAILURE))
+}
+
+/// A run is refused as a whole. So a read may be refused with a write before or behind it, and with all between them.
+fn may_be_refused(pipeline: &[Request], ends: &[End], at: usize) -> bool {
+    let shares_refusal = |other: &usize| ends[*other].is_none() || is_refused(&ends[*other]);
+    let (before, behind) = ((0..at).rev().take_while(shares_refusal), (at..ends.len()).take_while(shares_refusal));
+    before.chain(behind).any(|other| pipeline[other].is_write())
+}
+
 /// Whether a request was not executed, or has an unknown outcome.
 pub fn has_failure(ends: &[End]) -> bool {
     ends.iter().any(is_failure)
@@ -287,7 +298,7 @@ impl Pipelines {
             };
             let follows = (0..at).filter(is_before).map(|earlier| first + earlier).collect();
             self.history.push(Transaction { steps, call, ret, outcome, follows });
-            self.check_refusal(&pipeline[..=at], &ends[..=at], first);
+            self.check_refusal(&pipeline[..=at], &ends[..=at], first, may_be_refused(pipeline, ends, at));
         }
     }
 
@@ -309,12 +320,9 @@ impl Pipelines {
 
     /// Checks that the last request was refused if it depends on a failed write, and not without one. The transactions of
     /// the pipeline begin at `first`.
-    fn check_refusal(&mut self, pipeline: &[Request], ends: &[End], first: usize) {
+    fn check_refusal(&mut self, pipeline: &[Request], ends: &[End], first: usize, may_be_refused: bool) {
         let (Some((request, earlier)), Some(end)) = (pipeline.split_last(), ends.last()) else { return };
         let mut failed = (0..earlier.len()).filter(|at| earlier[*at].is_write() && is_failure(&ends[*at]));
-        let is_refused = |end: &End| error_of(end).is_some_and(|text| text.starts_with(AFTER_FAILURE));
-        // A read can be in the run of a write.
-        let may_be_refused = request.is_write() || ends[..earlier.len()].last().is_some_and(is_refused);
         let depends_on = |earlier: &Request| {
             self.is_strict
                 || request.only_shard().is_some() && request.only_shard() == earlier.only_shard()
@@ -348,5 +356,45 @@ impl Pipelines {
     /// Call this when all pipelines are recorded.
     pub fn check(&self) -> Result<(), String> {
         self.violations.first().cloned().map_or_else(|| serializable::check(&self.history), Err)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Each word is a write or a read of one key, which has `failed`, is `refused`, or is `answered`.
+    fn finds_a_wrong_refusal(history: &str) -> bool {
+        let mut pipelines = Pipelines::new(Rng::new(1), "test", vec!["a".to_owned()], true);
+        let (mut pipeline, mut ends) = (Vec::new(), Vec::new());
+        for (kind, end) in history.split(' ').map(|word| word.split_once(':').unwrap()) {
+            let access = pipelines.access(0, false, if kind == "write" { 1000 } else { 0 });
+            pipeline.push(Request { form: Form::Alone, accesses: vec![access] });
+            let reply = match end {
+                "failed" => Value::Error("TRYAGAIN".to_owned()),
+                "refused" => Value::Error(AFTER_FAILURE.to_owned()),
+                _ => Value::Nil,
+            };
+            ends.push(Some((2, reply)));
+        }
+        pipelines.record(1, &pipeline, &ends);
+        pipelines.violations.iter().any(|violation| violation.contains("refused without a reason"))
+    }
+
+    #[test]
+    fn a_read_is_refused_only_together_with_a_write_behind_a_failed_one() {
+        for right in ["write:failed write:refused read:refused", "write:failed read:refused read:refused write:refused"]
+        {
+            assert!(!finds_a_wrong_refusal(right), "{right}");
+        }
+        for wrong in [
+            "write:failed read:refused",
+            "write:failed read:refused write:failed",
+            "write:failed read:refused read:answered write:refused",
+            "write:failed write:refused read:answered read:refused",
+            "read:failed read:refused write:refused",
+        ] {
+            assert!(finds_a_wrong_refusal(wrong), "{wrong}");
+        }
     }
 }
