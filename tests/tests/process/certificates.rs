@@ -142,9 +142,11 @@ fn each_kind_gets_the_verdict_of_redis_and_a_setting_keeps_the_old_check() {
 
     let (client, client_key) =
         (file("app", &kinds[0].1.pem), file("app-key", &kinds[0].1.issuer.key().serialize_pem()));
-    let [redis, http] = [Use::Redis, Use::Http].map(|purpose| format!("127.0.0.1:{}", block.port(2, purpose)));
+    let [redis, cluster, gossip, raft, http] = [Use::Redis, Use::RedisCluster, Use::Gossip, Use::Raft, Use::Http]
+        .map(|purpose| format!("127.0.0.1:{}", block.port(2, purpose)));
     let settings = format!(
-        "tls_cert_file = '{certificate}'\ntls_key_file = '{key}'\ntls_ca_cert_file = '{joined}'\nredis_addr = '{redis}'\nhttp_addr = '{http}'"
+        "tls_cert_file = '{certificate}'\ntls_key_file = '{key}'\ntls_ca_cert_file = '{joined}'\nredis_addr = '{redis}'\n\
+         redis_cluster_addr = '{cluster}'\ngossip_addr = '{gossip}'\nraft_addr = '{raft}'\nhttp_addr = '{http}'"
     );
     let args =
         ["doctor", "--config", &file("crema.toml", &settings), "--cert-file", &client, "--cert-key-file", &client_key];
@@ -152,4 +154,15 @@ fn each_kind_gets_the_verdict_of_redis_and_a_setting_keeps_the_old_check() {
     ends(doctor(), 3, why);
     ends(doctor(), 3, "\"rootless\" in tls_ca_cert_file is listed without its root");
     ends(doctor(), 3, "\"strict\" in tls_ca_cert_file has a signature or a policy");
+
+    let judge = |client: &Identity, flags: &[&str]| {
+        let words = ["doctor", "--config", args[2], "--cert-file", &file("judged", &client.pem)].map(str::to_owned);
+        let words = Vec::from_iter(words.into_iter().chain(flags.iter().map(|flag| (*flag).to_owned())));
+        Process::spawn("doctor", &Scratch::new().unwrap(), &words).unwrap()
+    };
+    let leniently = ["--tls-lenient-client-check"];
+    ends(judge(kinds[0].1, &leniently), 0, "Only tls_lenient_client_check admits --cert-file");
+    ends(judge(&from(&unlisted), &leniently), 3, "is from no authority in tls_ca_cert_file");
+    let _like_a_running_node = std::net::TcpListener::bind(&http).unwrap();
+    ends(judge(&from(&root), &["--require-tls"]), 0, "To ask it, add --cert-file and --cert-key-file");
 }

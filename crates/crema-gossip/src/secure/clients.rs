@@ -16,7 +16,7 @@ use super::keys::KeyRing;
 use rcgen::{
     CertificateParams, ExtendedKeyUsagePurpose, KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, date_time_ymd,
 };
-use rustls::pki_types::{PrivateKeyDer, PrivatePkcs8KeyDer};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, UnixTime};
 use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{ClientHello, ResolvesServerCert, WebPkiClientVerifier};
 use rustls::sign::CertifiedKey;
@@ -127,6 +127,11 @@ impl ClientVerifier {
         let builder = WebPkiClientVerifier::builder_with_provider(roots(authorities)?.into(), provider());
         let builder = if is_optional { builder.allow_unauthenticated() } else { builder };
         builder.build().map(ClientVerifier).map_err(unusable)
+    }
+
+    /// Whether it accepts a client with this certificate, and these further ones.
+    pub fn accepts(&self, own: &CertificateDer<'_>, others: &[CertificateDer<'_>], now: UnixTime) -> bool {
+        self.0.verify_client_cert(own, others, now).is_ok()
     }
 
     /// The same with another check, which can use this one.

@@ -5,6 +5,7 @@
 
 use super::certificate::{self, Certificate};
 use super::log_limit::LogLimit;
+use crema_gossip::secure::clients::ClientVerifier;
 use crema_gossip::secure::provider;
 use rustls::client::danger::HandshakeSignatureValid;
 use rustls::pki_types::{CertificateDer, UnixTime};
@@ -195,6 +196,12 @@ impl Listed {
         let mut between = path.intermediate_certificates().filter_map(|it| certificate::read(&it.der()).ok());
         Ok(path.anchor().name_constraints.is_some() || between.any(|it| it.constrains_names))
     }
+}
+
+/// Whether the library alone accepts the chain, with these authorities in PEM.
+pub(crate) fn passes_lenient_check(authorities: &[u8], chain: &[CertificateDer<'_>], now: UnixTime) -> bool {
+    let (Ok(library), [own, others @ ..]) = (ClientVerifier::new(authorities, false), chain) else { return false };
+    library.accepts(own, others, now)
 }
 
 #[derive(Debug)]

@@ -17,7 +17,7 @@ use crate::cli::config::{Config, Settings, StartArgs};
 use crate::cli::text::say;
 use crate::cli::{CliError, ClientCertificateArgs, HttpArgs};
 use crate::http::client::AdminEndpoint;
-use crate::net::client_check::Listed;
+use crate::net::client_check::{Listed, passes_lenient_check};
 use crate::net::credentials::ClusterSecret;
 use crate::net::credentials::read_pem;
 use crate::node::config::NodeConfig;
@@ -27,7 +27,7 @@ use cluster::Running;
 use crema_gossip::secure::Security;
 use crema_gossip::secure::clients::authorities_pem;
 use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, UnixTime};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 use std::io::IsTerminal;
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::path::PathBuf;
@@ -119,9 +119,11 @@ async fn examine_node(args: &DoctorArgs, config: &Config, settings: &Settings, s
     let node = &settings.node;
     let bound = machine::bind_all(config);
     let http_in_use = bound.iter().any(|port| port.key == "http_addr" && port.is_in_use());
+    let demands_certificate = node.require_tls && node.client_authorities().is_some_and(|it| !it.is_optional);
+    let cannot_ask = http_in_use && args.ask.is_none() && demands_certificate && !has_key(&args.certificate);
     let running = match &args.ask {
         Some(addr) => Some(endpoint(args, addr, config.requirepass_file.clone())),
-        None => http_in_use.then(|| own_endpoint(args, config, node)),
+        None => (http_in_use && !cannot_ask).then(|| own_endpoint(args, config, node)),
     };
     let running = running.map(|endpoint| endpoint.and_then(Running::ask));
     let own = running.as_ref().and_then(|running| running.as_ref().ok()?.member(config));
@@ -138,7 +140,10 @@ async fn examine_node(args: &DoctorArgs, config: &Config, settings: &Settings, s
         checks.extend(machine::forgets(config));
         checks.extend(certificates(node));
     }
-    checks.extend(machine::ports(&bound, own));
+    match cannot_ask {
+        true => checks.push(Check::skipped("ports", "The HTTP port is in use, probably by this node.")),
+        false => checks.extend(machine::ports(&bound, own)),
+    }
     checks.extend(seeds::advertised(config.advertise_host.as_deref()).await);
     checks.push(machine::open_files(machine::open_file_limit(), config.max_clients as u64));
     checks.push(machine::memory(
@@ -149,6 +154,10 @@ async fn examine_node(args: &DoctorArgs, config: &Config, settings: &Settings, s
     checks.extend(seeds::checks(node, security).await);
     match running {
         Some(running) => checks.extend(cluster::checks(running).await),
+        None if cannot_ask => {
+            let hint = "The node demands a client certificate. To ask it, add --cert-file and --cert-key-file.";
+            checks.push(Check::skipped("cluster", hint));
+        }
         None => {
             let hint = "This node does not run. To check majority and clocks, name another node with --ask.";
             checks.push(Check::skipped("cluster", hint));
@@ -167,21 +176,42 @@ fn certificates(node: &NodeConfig) -> impl Iterator<Item = Check> {
 
 /// Names the listed certificates whose clients are refused, and judges that of `--cert-file`.
 fn client_certificates(args: &DoctorArgs, node: &NodeConfig) -> Vec<Check> {
-    const ACTION: &str = "Issue new certificates, or correct the list. Until then, tls_lenient_client_check = true \
-        admits the clients that release 0.3.0 has accepted.";
+    const REPAIR: &str = "Issue new certificates, or correct the list.";
+    let until_then = format!(
+        "{REPAIR} Until then, the variable CREMA_TLS_LENIENT_CLIENT_CHECK=true admits the clients that release 0.3.0 has accepted."
+    );
     let Some(pem) = node.client_authorities().and_then(|file| file.read().ok()) else { return Vec::new() };
     let (listed, now) = (Listed::of(&pem.0), UnixTime::now());
-    let mut checks =
-        Vec::from_iter(listed.warnings(now.as_secs()).into_iter().map(|what| Check::warning("keys", what, ACTION)));
+    let mut checks = Vec::from_iter(
+        listed.warnings(now.as_secs()).into_iter().map(|what| Check::warning("keys", what, &until_then)),
+    );
     if let Some(own) = args.certificate.cert_file.as_ref().and_then(|file| read_pem("--cert-file", file).ok()) {
-        checks.push(match listed.check(&Vec::from_iter(CertificateDer::pem_slice_iter(&own).flatten()), now) {
+        let chain = Vec::from_iter(CertificateDer::pem_slice_iter(&own).flatten());
+        checks.push(match listed.check(&chain, now) {
             Ok(()) => Check::ok("keys", "The node accepts the certificate of --cert-file."),
-            Err(why) => {
-                Check::warning("keys", format!("--cert-file: {why}"), ACTION).failed_if(!node.tls_lenient_client_check)
+            Err(why) if !passes_lenient_check(&pem.0, &chain, now) => {
+                Check::failed("keys", format!("--cert-file: {why}"), REPAIR)
             }
+            Err(why) if node.tls_lenient_client_check => {
+                Check::warning("keys", format!("Only tls_lenient_client_check admits --cert-file: {why}"), REPAIR)
+            }
+            Err(why) => Check::failed("keys", format!("--cert-file: {why}"), &until_then),
         });
     }
     checks
+}
+
+fn has_key(own: &ClientCertificateArgs) -> bool {
+    let pem = own.cert_file.as_ref().and_then(|file| read_pem("--cert-file", file).ok());
+    own.cert_key_file.is_some() || pem.is_some_and(|pem| PrivateKeyDer::from_pem_slice(&pem).is_ok())
+}
+
+/// For asking a node. A certificate without its key is only judged.
+fn shown_certificate(args: &DoctorArgs) -> ClientCertificateArgs {
+    match has_key(&args.certificate) {
+        true => args.certificate.clone(),
+        false => ClientCertificateArgs { cert_file: None, cert_key_file: None },
+    }
 }
 
 fn endpoint(args: &DoctorArgs, addr: &str, requirepass_file: Option<PathBuf>) -> Result<AdminEndpoint, CliError> {
@@ -189,7 +219,7 @@ fn endpoint(args: &DoctorArgs, addr: &str, requirepass_file: Option<PathBuf>) ->
         user: std::env::var("CREMA_USER").ok().filter(|user| !user.is_empty()),
         http_addr: addr.to_owned(),
         ca_file: args.ca_file.clone(),
-        certificate: args.certificate.clone(),
+        certificate: shown_certificate(args),
         requirepass_file,
         config: args.node.config.clone(),
     }
@@ -205,7 +235,7 @@ fn own_endpoint(args: &DoctorArgs, config: &Config, node: &NodeConfig) -> Result
         _ if !node.require_tls => None,
         (Some(ClusterSecret::Keys(keys)), None) => {
             let pem = authorities_pem(&node.cluster, keys).map_err(|e| CliError::Usage(e.to_string()))?;
-            Some(args.certificate.trusting(pem.as_bytes(), "cluster_key_file")?)
+            Some(shown_certificate(args).trusting(pem.as_bytes(), "cluster_key_file")?)
         }
         _ => return endpoint(args, &format!("https://{addr}"), config.requirepass_file.clone()),
     };
