@@ -371,8 +371,7 @@ fn a_standby_takes_large_increments_and_keeps_its_copy_when_the_source_loses_its
     ends(standby(&copy, &format!("follow redis://{address}")), 1, "a new standby must be empty");
     ends(standby(&copy, "demote"), 1, "--yes");
     ends(standby(&copy, "demote --yes"), 0, "standby without a copy");
-    assert!(c.closes(), "a blocked client would take the elements that arrive");
-    let (mut follower, mut c) = (follow(&copy, &source), client(&copy, 1));
+    let mut follower = follow(&copy, &source);
     assert!(!follower.stdout().contains("warning"), "{}", follower.stdout());
     fill(&mut s);
     run_all(&mut s, "FT.ALIASADD j i\nSET brief 1 PX 500");
@@ -401,6 +400,32 @@ fn a_standby_takes_large_increments_and_keeps_its_copy_when_the_source_loses_its
     ends(follower, 1, "The standby keeps its copy");
     ends(standby(&copy, "promote"), 0, "Promoted");
     dialogue(&mut c, "GET old -> 1\nINCR old -> 2");
+}
+
+#[test]
+fn workers_that_wait_at_any_node_take_no_job_of_a_new_standby() {
+    let _turn = turn().unwrap();
+    let source = Cluster::ready_keeping(Keeps::Memory, 1, 1, &[NO_DEADLINE]).unwrap();
+    let copy = Cluster::ready_keeping(Keeps::Memory, 3, 3, &[NO_DEADLINE]).unwrap();
+    let mut s = client(&source, 1);
+    run_all(&mut s, "RPUSH q 1 2 3\nZADD b 1 a\nXADD x 1-1 f v");
+    let writes = ["BLPOP q 0", "BLMOVE q {q}done LEFT LEFT 0", "BZPOPMIN a b c 0"];
+    let wait = |node, command: &str| {
+        let mut worker = client(&copy, node);
+        worker.send(format!("{command}\r\n").as_bytes()).unwrap();
+        worker
+    };
+    let workers = [1, 2, 3].map(|node| writes.map(|command| wait(node, command)));
+    let mut readers = [1, 2, 3].map(|node| wait(node, "XREAD BLOCK 0 STREAMS x 0"));
+    (1..=3).for_each(|node| until_reply_has(&mut client(&copy, node), "INFO clients", "blocked_clients:4\r"));
+
+    let _follower = follow(&copy, &source);
+    for mut worker in workers.into_iter().flatten() {
+        let reply = worker.read().unwrap();
+        assert!(matches!(&reply, Value::Error(why) if why.starts_with("READONLY")), "{reply:?}");
+    }
+    readers.iter_mut().for_each(|reader| assert_eq!(shown(&reader.read().unwrap()), "[[x [[1-1 [f v]]]]]"));
+    dialogue(&mut client(&copy, 2), "LRANGE q 0 -1 -> [1 2 3]\nZCARD b -> 1");
 }
 
 #[test]

@@ -121,6 +121,8 @@ pub struct Client {
     closed: Arc<ClosedConns>,
     clock: NodeClock,
     pub(crate) longest_wait: Arc<LongestWait>,
+    /// Notified when the view has other users or settings, or shows a standby.
+    pub(crate) table_changed: Arc<tokio::sync::Notify>,
     /// See [`Client::urgent`].
     is_urgent: bool,
 }
@@ -137,6 +139,7 @@ impl Client {
             closed,
             clock: NodeClock::System,
             longest_wait: Arc::default(),
+            table_changed: Arc::default(),
             is_urgent: false,
         }
     }

@@ -375,7 +375,7 @@ impl Core {
                 driver.inputs().clone(),
                 driver.client(),
             )),
-            tokio::spawn(follow_shared(front.clone())),
+            tokio::spawn(follow_shared(front.clone(), driver.client())),
             tokio::spawn(restore::restore_when_empty(self.program_listener(), self.view_changed.clone())),
         ];
         if let Some(core) = driver.core().filter(|_| config.bound_resident) {

@@ -3,6 +3,7 @@
 use super::Watch;
 use crate::disk::{self, DataDir};
 use crate::driver::NodeEvent;
+use crate::driver::client::Client;
 use crate::node::address_book::{AddressBook, update_addresses};
 use crate::node::config::GossipTuning;
 use crate::node::copies::{FORK_REMEDY, REMEDY};
@@ -243,10 +244,11 @@ pub(super) fn superseded_timeout(tuning: &GossipTuning) -> Duration {
 pub(crate) const KEY_FILE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Lets each client take changed users and settings, and reports what overrides this node's configuration.
-pub(super) async fn follow_shared(front: Arc<FrontConfig>) {
+pub(super) async fn follow_shared(front: Arc<FrontConfig>, driver: Client) {
     let (mut changed, mut reported) = (front.live.changed.subscribe(), Vec::new());
     loop {
         front.clients().iter().for_each(|client| client.wake());
+        driver.table_changed.notify_waiters();
         let (table, accounts) = (front.live.table(), front.users.accounts());
         let settings = setting_names::stored(&table).map(|(name, value)| {
             format!(

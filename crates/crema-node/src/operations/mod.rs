@@ -193,28 +193,36 @@ impl CacheClient {
     }
 
     /// Each blocking command has its own connection, because the end of the connection cancels the command.
-    async fn execute_blocking(&self, request: ClientRequest) -> Result<ClientResult, Stopped> {
+    async fn execute_blocking(&self, request: ClientRequest) -> Result<ClientResult> {
         let (shared, token) = (&*self.shared, request.token);
-        let conn = shared.client.open().await?;
-        shared.client.submit(vec![ClientRequest { conn: conn.id(), ..request }]).await?;
+        let conn = shared.client.open().await.map_err(|Stopped| CacheError::Stopped)?;
+        let request = ClientRequest { conn: conn.id(), ..request };
+        shared.client.submit(vec![request]).await.map_err(|Stopped| CacheError::Stopped)?;
         let mut results = Vec::new();
         while !shared.waiting.is_closed() {
-            let stopping = shared.stopping.notified();
+            let (stopping, table_changed) = (shared.stopping.notified(), shared.client.table_changed.notified());
             conn.outbox().take(&mut results, &mut Vec::new());
+            // In a standby, it would take the elements that arrive from the source.
+            let refusal = refusal_of_standby(&shared.client.view(), true);
             match results.pop() {
-                Some((_, ClientResult::Reply(Reply::Error(OpError::Unblocked)))) => return Err(Stopped),
+                Some((_, ClientResult::Reply(Reply::Error(OpError::Unblocked)))) => {
+                    return Err(refusal.unwrap_or(CacheError::Stopped));
+                }
+                // The elements go back when the connection closes.
+                Some(_) if refusal.is_some() => return Ok(ClientResult::Unknown),
                 Some((_, result)) => {
                     // Nothing may await between this signal and the program, which could drop the future there.
                     conn.wait(token).signal(WaitSignal::Delivered);
                     return Ok(result);
                 }
-                None if self.is_closed() => conn.wait(token).signal(WaitSignal::Interrupt),
+                None if self.is_closed() || refusal.is_some() => conn.wait(token).signal(WaitSignal::Interrupt),
                 None => {}
             }
             tokio::select! {
                 biased;
                 () = conn.outbox().ready() => {}
                 () = stopping => {}
+                () = table_changed => {}
                 () = tokio::time::sleep(BLOCKED_CHECK_INTERVAL) => {}
             }
         }
@@ -280,7 +288,7 @@ impl CacheClient {
         if is_blocking {
             // The host limits waiting commands. They must not use up the window of the others.
             drop(permit);
-            return Box::pin(self.execute_blocking(request)).await.map_err(|Stopped| CacheError::Stopped);
+            return Box::pin(self.execute_blocking(request)).await;
         }
         // Later requests of a connection wait for a large write.
         let result = match Uploaded::is_needed(&request.ops, write) {

@@ -516,6 +516,8 @@ fn confirm(question: &str, is_confirmed: bool) -> Done {
     if !is_confirmed && std::io::stdin().is_terminal() {
         eprint!("{question} [y/N] ");
         std::io::stdin().read_line(&mut answer).map_err(|error| failed(format!("cannot read the answer: {error}")))?;
+    } else if !is_confirmed {
+        eprintln!("{question}");
     }
     match is_confirmed || ["y", "yes"].contains(&answer.trim().to_lowercase().as_str()) {
         true => Ok(()),

@@ -17,7 +17,7 @@ pub(super) const READ_AHEAD_BYTES: usize = 1024 * 1024;
 pub(super) struct Blocked {
     token: Token,
     /// WAIT and WAITAOF. Their reply comes soon, or they begin to wait.
-    takes_nothing: bool,
+    pub(super) takes_nothing: bool,
     /// Whether the shard has registered it as a waiter.
     has_waited: bool,
     is_interrupted: bool,
@@ -25,7 +25,7 @@ pub(super) struct Blocked {
     client_has_left: bool,
     /// If so, the client gets an error instead of the reply, and the elements go back.
     is_abandoned: bool,
-    /// Its user has lost the right for it. This replaces its reply.
+    /// Its user has lost the right for it, or the cluster has become a standby. This replaces its reply.
     refusal: Option<Bytes>,
     /// Bytes of the output up to the end of the reply, as soon as the output has all of it.
     unwritten: Option<usize>,

@@ -20,6 +20,7 @@ use crema_core::operation::cross_shard::CrossShard;
 use crema_core::resp::encode;
 use crema_core::{MonoTime, Now, Run};
 use crema_shard::client::request::{Arrival, Load, Planned, Request, RunCommand, Sequencer};
+use crema_shard::message::standby::READ_ONLY;
 use crema_shard::{ClientRequest, ConnId, RoutingView, Token};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -367,16 +368,34 @@ impl Connection {
         self.state.login.revision != self.link.front.users.revision()
     }
 
-    /// Applies changed users. Call this before commands are planned with this view. See `docs/design/users.md`.
+    /// Applies a changed table. Call this before commands are planned with this view. See `docs/design/users.md`.
     #[inline]
     pub(super) fn follow_users(&mut self, view: &RoutingView) {
         if self.table_revision != view.shared.revision {
             // The driver publishes a view before it takes its users.
             self.link.front.follow(view);
             self.table_revision = view.shared.revision;
+            if view.shared.standby().is_some() {
+                self.refuse_blocked_write();
+            }
         }
         if self.has_old_rights() {
             self.take_rights();
+        }
+    }
+
+    /// In a standby, it would take the elements that arrive from the source.
+    #[cold]
+    fn refuse_blocked_write(&mut self) {
+        let caller = Caller { db: self.state.db, ..Caller::default() };
+        let waiting = self.state.login.blocking.as_ref().and_then(|args| prepare(args.args(), caller).ok());
+        if let Some(blocked) = &mut self.blocked
+            && !blocked.takes_nothing
+            && waiting.is_some_and(|command| command.row.may_write())
+        {
+            let mut reply = BytesMut::new();
+            encode::error(&mut reply, READ_ONLY.as_bytes());
+            blocked.forbid(reply.freeze());
         }
     }
 

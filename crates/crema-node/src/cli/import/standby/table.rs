@@ -36,16 +36,10 @@ impl Table {
 
     /// Makes this program the only one that can write. Returns `false` if the entry has changed since it was read.
     pub(super) fn take_over(&mut self, stage: Stage) -> Done<bool> {
-        let was_open = self.entry.is_none_or(|entry| entry.stage == Stage::Promoted);
         let (writer, current_ms) = self.entry.map_or((0, 0), |entry| (entry.writer, entry.current_ms));
         // Two programs must not write the same entry, because a repeated change counts as a success.
         let step = getrandom::u32().map_err(|error| failed(format!("cannot get a random number: {error}")))?;
-        let has_won = self.replace(Standby { stage, writer: writer + 1 + u64::from(step), current_ms })?;
-        if has_won && was_open {
-            // A client that waits in BLPOP would take the elements that arrive.
-            self.cluster.call(0, &[b"CLIENT", b"KILL", b"TYPE", b"normal"], |_| Ok(()))?;
-        }
-        Ok(has_won)
+        self.replace(Standby { stage, writer: writer + 1 + u64::from(step), current_ms })
     }
 
     /// After [`Table::take_over`].

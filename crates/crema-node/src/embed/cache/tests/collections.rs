@@ -32,3 +32,23 @@ async fn a_waiting_worker_gets_each_element_once() {
     let (popped, _) = tokio::join!(list.wait_pop_front(Duration::MAX), cache.shutdown());
     assert_eq!(popped, Err(CacheError::Stopped));
 }
+
+#[tokio::test]
+async fn a_waiting_worker_is_refused_when_its_cluster_becomes_a_standby() {
+    use crema_shard::message::standby::{READ_ONLY, Stage, Standby};
+    use tokio::io::AsyncWriteExt;
+
+    pace_clock();
+    let any_port = "127.0.0.1:0".parse().unwrap();
+    let cache = DistributedCache::new(CacheConfig::new(1, any_port).with_redis_addr(any_port)).await.unwrap();
+    let (list, mut operator) =
+        (cache.list::<String>("l"), tokio::net::TcpStream::connect(super::handles::redis_addr(&cache)).await.unwrap());
+    let demote = async {
+        // This write follows the registration of the worker.
+        cache.put("{l}other", "1").await.unwrap();
+        let standby = Standby { stage: Stage::Loads, writer: 1, current_ms: 0 };
+        operator.write_all(format!("STANDBY SET \"\" \"{standby}\"\r\n").as_bytes()).await.unwrap();
+    };
+    let (popped, ()) = in_time(async { tokio::join!(list.wait_pop_front(Duration::MAX), demote) }).await;
+    assert_eq!(popped, Err(CacheError::NotApplied { reason: READ_ONLY.to_owned() }));
+}
