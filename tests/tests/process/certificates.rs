@@ -163,6 +163,8 @@ fn each_kind_gets_the_verdict_of_redis_and_a_setting_keeps_the_old_check() {
     let leniently = ["--tls-lenient-client-check"];
     ends(judge(kinds[0].1, &leniently), 0, "Only tls_lenient_client_check admits --cert-file");
     ends(judge(&from(&unlisted), &leniently), 3, "is from no authority in tls_ca_cert_file");
+    let absent = ["doctor", "--config", args[2], "--cert-file", "absent.crt"].map(str::to_owned);
+    ends(Process::spawn("doctor", &Scratch::new().unwrap(), &absent).unwrap(), 3, "absent.crt");
     let _like_a_running_node = std::net::TcpListener::bind(&http).unwrap();
     ends(judge(&from(&root), &["--require-tls"]), 0, "To ask it, add --cert-file and --cert-key-file");
 }

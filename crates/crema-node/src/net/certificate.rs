@@ -8,6 +8,8 @@ use yasna::{ASN1Error, ASN1ErrorKind, ASN1Result, BERReader, Tag};
 // Identifiers as DER has them, because yasna cannot read each valid one.
 const COMMON_NAME: &[u8] = &[0x55, 4, 3];
 const CLIENT_AUTHENTICATION: &[u8] = &[0x2b, 6, 1, 5, 5, 7, 3, 2];
+/// The library checks keys of 2048 to 8192 bits.
+const RSA_MODULUS_BYTES: std::ops::RangeInclusive<usize> = 256..=1024;
 const NETSCAPE_TYPE: &[u8] = &[0x60, 0x86, 0x48, 1, 0x86, 0xf8, 0x42, 1, 1];
 /// The tag of such a name.
 const DNS_NAME: u8 = 0x82;
@@ -37,7 +39,7 @@ pub(crate) struct Certificate {
     pub has_unknown_critical_extension: bool,
     pub constrains_names: bool,
     pub has_critical_policy: bool,
-    /// Whether the library knows the algorithm of its signature, and that of its key.
+    /// Whether the library knows the algorithm of its signature, and the kind and size of its key.
     pub has_usual_algorithm: bool,
     pub has_usual_key: bool,
     has_dns_name: bool,
@@ -63,10 +65,12 @@ pub(crate) fn read(der: &[u8]) -> ASN1Result<Certificate> {
             let (subject, is_version_1) = (fields.next().read_der()?, version.unwrap_or(0) == 0);
             let mut certificate =
                 Certificate { der: der.into(), is_version_1, issuer, validity, subject, ..Certificate::default() };
-            let key = yasna::parse_der(&fields.next().read_der()?, elements)?.into_iter().next().unwrap_or_default();
+            let mut key = yasna::parse_der(&fields.next().read_der()?, elements)?.into_iter();
+            let (key_algorithm, key) = (key.next().unwrap_or_default(), key.next().unwrap_or_default());
             let known = || crema_gossip::secure::provider().signature_verification_algorithms.all.iter();
             certificate.has_usual_algorithm = known().any(|it| algorithm.ends_with(&it.signature_alg_id()));
-            certificate.has_usual_key = known().any(|it| key.ends_with(&it.public_key_alg_id()));
+            certificate.has_usual_key = known().any(|it| key_algorithm.ends_with(&it.public_key_alg_id()))
+                && rsa_modulus_bytes(&key).is_none_or(|len| RSA_MODULUS_BYTES.contains(&len));
             while let Some(field) = fields.read_optional(|field| field.read_der())? {
                 let extensions = yasna::parse_der(&field, |field| field.read_tagged(Tag::context(3), elements));
                 extensions.iter().flatten().try_for_each(|extension| certificate.add(extension))?;
@@ -74,6 +78,14 @@ pub(crate) fn read(der: &[u8]) -> ASN1Result<Certificate> {
             Ok(certificate)
         })
     })
+}
+
+/// `None` for another kind of key.
+fn rsa_modulus_bytes(key: &[u8]) -> Option<usize> {
+    let (key, _) = yasna::parse_der(key, |it| it.read_bitvec_bytes()).ok()?;
+    let [modulus, _exponent] = &yasna::parse_der(&key, elements).ok()?[..] else { return None };
+    let (modulus, _) = yasna::parse_der(modulus, |it| it.read_bigint_bytes()).ok()?;
+    Some(modulus.iter().skip_while(|byte| **byte == 0).count())
 }
 
 impl Certificate {

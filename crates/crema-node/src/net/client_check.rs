@@ -198,6 +198,12 @@ impl Listed {
     }
 }
 
+/// Why a client with this chain cannot prove that it has the key, with either check.
+pub(crate) fn defect_of_key(chain: &[CertificateDer<'_>]) -> Option<String> {
+    let own = certificate::read(chain.first()?).ok().filter(|own| !own.has_usual_key)?;
+    Some(format!("the key of the certificate {} is refused, because {UNSUPPORTED}", own.name()))
+}
+
 /// Whether the library alone accepts the chain, with these authorities in PEM.
 pub(crate) fn passes_lenient_check(authorities: &[u8], chain: &[CertificateDer<'_>], now: UnixTime) -> bool {
     let (Ok(library), [own, others @ ..]) = (ClientVerifier::new(authorities, false), chain) else { return false };

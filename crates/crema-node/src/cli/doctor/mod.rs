@@ -7,6 +7,7 @@
 //! ```
 
 mod check;
+mod clients;
 mod cluster;
 mod machine;
 mod seeds;
@@ -17,17 +18,13 @@ use crate::cli::config::{Config, Settings, StartArgs};
 use crate::cli::text::say;
 use crate::cli::{CliError, ClientCertificateArgs, HttpArgs};
 use crate::http::client::AdminEndpoint;
-use crate::net::client_check::{Listed, passes_lenient_check};
 use crate::net::credentials::ClusterSecret;
-use crate::net::credentials::read_pem;
 use crate::node::config::NodeConfig;
 use crate::observe::expiry::CertificateExpiry;
 use check::{Check, Verdict};
 use cluster::Running;
 use crema_gossip::secure::Security;
 use crema_gossip::secure::clients::authorities_pem;
-use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 use std::io::IsTerminal;
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::path::PathBuf;
@@ -117,10 +114,13 @@ async fn examine_cluster(args: &DoctorArgs) -> Vec<Check> {
 
 async fn examine_node(args: &DoctorArgs, config: &Config, settings: &Settings, security: &Security) -> Vec<Check> {
     let node = &settings.node;
-    let bound = machine::bind_all(config);
+    let mut bound = machine::bind_all(config);
     let http_in_use = bound.iter().any(|port| port.key == "http_addr" && port.is_in_use());
     let demands_certificate = node.require_tls && node.client_authorities().is_some_and(|it| !it.is_optional);
-    let cannot_ask = http_in_use && args.ask.is_none() && demands_certificate && !has_key(&args.certificate);
+    let cannot_ask = http_in_use
+        && args.ask.is_none()
+        && demands_certificate
+        && clients::shown(&args.certificate).cert_file.is_none();
     let running = match &args.ask {
         Some(addr) => Some(endpoint(args, addr, config.requirepass_file.clone())),
         None => (http_in_use && !cannot_ask).then(|| own_endpoint(args, config, node)),
@@ -134,16 +134,17 @@ async fn examine_node(args: &DoctorArgs, config: &Config, settings: &Settings, s
         settings.warnings.iter().cloned().partition(|warning| warning.starts_with("insecure:"));
     checks.extend(others.iter().map(|what| Check::warning("settings", what, "Correct the setting.")));
     checks.extend(machine::keys(config, &exposed));
-    checks.extend(client_certificates(args, node));
+    checks.extend(clients::checks(&args.certificate, node));
     if own.is_none() {
         // A running node reports these itself.
         checks.extend(machine::forgets(config));
         checks.extend(certificates(node));
     }
-    match cannot_ask {
-        true => checks.push(Check::skipped("ports", "The HTTP port is in use, probably by this node.")),
-        false => checks.extend(machine::ports(&bound, own)),
+    if cannot_ask {
+        bound.retain(|port| !port.is_in_use());
+        checks.push(Check::skipped("ports", "Some ports are in use, probably by this node."));
     }
+    checks.extend(machine::ports(&bound, own).into_iter().filter(|check| !cannot_ask || check.result != Verdict::Ok));
     checks.extend(seeds::advertised(config.advertise_host.as_deref()).await);
     checks.push(machine::open_files(machine::open_file_limit(), config.max_clients as u64));
     checks.push(machine::memory(
@@ -174,52 +175,12 @@ fn certificates(node: &NodeConfig) -> impl Iterator<Item = Check> {
     problems.map(|problem| Check::warning("keys", problem.what, &problem.action).failed_if(problem.critical))
 }
 
-/// Names the listed certificates whose clients are refused, and judges that of `--cert-file`.
-fn client_certificates(args: &DoctorArgs, node: &NodeConfig) -> Vec<Check> {
-    const REPAIR: &str = "Issue new certificates, or correct the list.";
-    let until_then = format!(
-        "{REPAIR} Until then, the variable CREMA_TLS_LENIENT_CLIENT_CHECK=true admits the clients that release 0.3.0 has accepted."
-    );
-    let Some(pem) = node.client_authorities().and_then(|file| file.read().ok()) else { return Vec::new() };
-    let (listed, now) = (Listed::of(&pem.0), UnixTime::now());
-    let mut checks = Vec::from_iter(
-        listed.warnings(now.as_secs()).into_iter().map(|what| Check::warning("keys", what, &until_then)),
-    );
-    if let Some(own) = args.certificate.cert_file.as_ref().and_then(|file| read_pem("--cert-file", file).ok()) {
-        let chain = Vec::from_iter(CertificateDer::pem_slice_iter(&own).flatten());
-        checks.push(match listed.check(&chain, now) {
-            Ok(()) => Check::ok("keys", "The node accepts the certificate of --cert-file."),
-            Err(why) if !passes_lenient_check(&pem.0, &chain, now) => {
-                Check::failed("keys", format!("--cert-file: {why}"), REPAIR)
-            }
-            Err(why) if node.tls_lenient_client_check => {
-                Check::warning("keys", format!("Only tls_lenient_client_check admits --cert-file: {why}"), REPAIR)
-            }
-            Err(why) => Check::failed("keys", format!("--cert-file: {why}"), &until_then),
-        });
-    }
-    checks
-}
-
-fn has_key(own: &ClientCertificateArgs) -> bool {
-    let pem = own.cert_file.as_ref().and_then(|file| read_pem("--cert-file", file).ok());
-    own.cert_key_file.is_some() || pem.is_some_and(|pem| PrivateKeyDer::from_pem_slice(&pem).is_ok())
-}
-
-/// For asking a node. A certificate without its key is only judged.
-fn shown_certificate(args: &DoctorArgs) -> ClientCertificateArgs {
-    match has_key(&args.certificate) {
-        true => args.certificate.clone(),
-        false => ClientCertificateArgs { cert_file: None, cert_key_file: None },
-    }
-}
-
 fn endpoint(args: &DoctorArgs, addr: &str, requirepass_file: Option<PathBuf>) -> Result<AdminEndpoint, CliError> {
     HttpArgs {
         user: std::env::var("CREMA_USER").ok().filter(|user| !user.is_empty()),
         http_addr: addr.to_owned(),
         ca_file: args.ca_file.clone(),
-        certificate: shown_certificate(args),
+        certificate: clients::shown(&args.certificate),
         requirepass_file,
         config: args.node.config.clone(),
     }
@@ -235,7 +196,7 @@ fn own_endpoint(args: &DoctorArgs, config: &Config, node: &NodeConfig) -> Result
         _ if !node.require_tls => None,
         (Some(ClusterSecret::Keys(keys)), None) => {
             let pem = authorities_pem(&node.cluster, keys).map_err(|e| CliError::Usage(e.to_string()))?;
-            Some(shown_certificate(args).trusting(pem.as_bytes(), "cluster_key_file")?)
+            Some(clients::shown(&args.certificate).trusting(pem.as_bytes(), "cluster_key_file")?)
         }
         _ => return endpoint(args, &format!("https://{addr}"), config.requirepass_file.clone()),
     };
