@@ -84,6 +84,8 @@ pub(crate) struct OwnedRequest {
     /// The only one, if the target does not name it.
     pub(crate) shard: Option<ShardId>,
     pub(crate) write: bool,
+    /// It is a write only because its shard must know that it waits, as for XREAD.
+    pub(crate) changes_no_key: bool,
     pub(crate) level: ReadLevel,
     pub(crate) needs_version: u32,
     pub(crate) ops: Bytes,
@@ -92,7 +94,15 @@ pub(crate) struct OwnedRequest {
 impl OwnedRequest {
     /// A linearizable read that all cluster versions know.
     pub(crate) fn new(target: Target, ops: Bytes) -> OwnedRequest {
-        OwnedRequest { target, shard: None, write: false, level: ReadLevel::Linearizable, needs_version: 1, ops }
+        OwnedRequest {
+            target,
+            shard: None,
+            write: false,
+            changes_no_key: false,
+            level: ReadLevel::Linearizable,
+            needs_version: 1,
+            ops,
+        }
     }
 }
 
@@ -189,11 +199,11 @@ impl CacheClient {
     pub(crate) async fn block(&self, op: Op<'_>) -> Result<Reply> {
         let Some(ops) = op.blocking_request() else { return self.execute(op).await };
         let ops = ops.map_err(|error| CacheError::Invalid(error.to_string()))?;
-        self.submit(OwnedRequest { write: true, ops, ..self.request_for(&[op])? }).await
+        self.submit(OwnedRequest { write: true, changes_no_key: !op.is_write(), ops, ..self.request_for(&[op])? }).await
     }
 
     /// Each blocking command has its own connection, because the end of the connection cancels the command.
-    async fn execute_blocking(&self, request: ClientRequest) -> Result<ClientResult> {
+    async fn execute_blocking(&self, request: ClientRequest, changes_keys: bool) -> Result<ClientResult> {
         let (shared, token) = (&*self.shared, request.token);
         let conn = shared.client.open().await.map_err(|Stopped| CacheError::Stopped)?;
         let request = ClientRequest { conn: conn.id(), ..request };
@@ -203,13 +213,13 @@ impl CacheClient {
             let (stopping, table_changed) = (shared.stopping.notified(), shared.client.table_changed.notified());
             conn.outbox().take(&mut results, &mut Vec::new());
             // In a standby, it would take the elements that arrive from the source.
-            let refusal = refusal_of_standby(&shared.client.view(), true);
+            let refusal = if changes_keys { refusal_of_standby(&shared.client.view(), true) } else { None };
             match results.pop() {
                 Some((_, ClientResult::Reply(Reply::Error(OpError::Unblocked)))) => {
                     return Err(refusal.unwrap_or(CacheError::Stopped));
                 }
                 // The elements go back when the connection closes.
-                Some(_) if refusal.is_some() => return Ok(ClientResult::Unknown),
+                Some((_, ClientResult::Reply(_))) if refusal.is_some() => return Ok(ClientResult::Unknown),
                 Some((_, result)) => {
                     // Nothing may await between this signal and the program, which could drop the future there.
                     conn.wait(token).signal(WaitSignal::Delivered);
@@ -247,7 +257,8 @@ impl CacheClient {
     }
 
     pub(crate) async fn result_of(&self, request: OwnedRequest) -> Result<ClientResult> {
-        let OwnedRequest { target, shard, write, level, needs_version, ops } = request;
+        let OwnedRequest { target, shard, write, changes_no_key, level, needs_version, ops } = request;
+        let changes_keys = write && !changes_no_key;
         let shared = &*self.shared;
         let Ok(_in_flight) = self.begin() else {
             shared.client.let_others_run().await;
@@ -262,7 +273,7 @@ impl CacheClient {
         self.wait_for_shards(until).await?;
         check_version(shared.client.view().cluster_version, "this operation", needs_version)
             .map_err(|refused| CacheError::Invalid(refused.to_string()))?;
-        refusal_of_standby(&shared.client.view(), write).map_or(Ok(()), Err)?;
+        refusal_of_standby(&shared.client.view(), changes_keys).map_or(Ok(()), Err)?;
         let shard = match target {
             Target::Slot(slot) if !CrossShard::uses_cross_shard_session(&ops) => shared.client.view().shard_of(slot),
             _ => shard,
@@ -288,7 +299,7 @@ impl CacheClient {
         if is_blocking {
             // The host limits waiting commands. They must not use up the window of the others.
             drop(permit);
-            return Box::pin(self.execute_blocking(request)).await;
+            return Box::pin(self.execute_blocking(request, changes_keys)).await;
         }
         // Later requests of a connection wait for a large write.
         let result = match Uploaded::is_needed(&request.ops, write) {

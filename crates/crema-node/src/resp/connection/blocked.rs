@@ -26,9 +26,17 @@ pub(super) struct Blocked {
     /// If so, the client gets an error instead of the reply, and the elements go back.
     is_abandoned: bool,
     /// Its user has lost the right for it, or the cluster has become a standby. This replaces its reply.
-    refusal: Option<Bytes>,
+    refusal: Option<Refusal>,
     /// Bytes of the output up to the end of the reply, as soon as the output has all of it.
     unwritten: Option<usize>,
+}
+
+/// What the client gets instead of its reply.
+#[derive(Debug)]
+pub(super) struct Refusal {
+    pub(super) if_unserved: Bytes,
+    /// The connection then closes.
+    pub(super) if_served: Bytes,
 }
 
 impl Blocked {
@@ -54,7 +62,7 @@ impl Blocked {
         self.is_abandoned |= self.token == token;
     }
 
-    pub(super) fn forbid(&mut self, refusal: Bytes) {
+    pub(super) fn forbid(&mut self, refusal: Refusal) {
         self.refusal = Some(refusal);
     }
 
@@ -83,7 +91,7 @@ impl Blocked {
                 // The elements go back when the connection closes.
                 (*phase, self.is_abandoned) = (Phase::Closing, true);
             }
-            queue.replace_reply(self.token, refusal);
+            queue.replace_reply(self.token, if got_nothing { refusal.if_unserved } else { refusal.if_served });
         }
         if self.client_has_left || got_nothing && *phase == Phase::Closing {
             queue.silence(self.token);

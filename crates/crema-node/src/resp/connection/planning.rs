@@ -1,6 +1,6 @@
 //! Plans the commands of the input with the client's present rights, and queues their replies and requests.
 
-use super::blocked::Blocked;
+use super::blocked::{Blocked, Refusal};
 use super::inflight::{AnsweredBy, InFlight};
 use super::output::MAX_HOLD;
 use super::phase::{Pause, Phase};
@@ -395,7 +395,8 @@ impl Connection {
         {
             let mut reply = BytesMut::new();
             encode::error(&mut reply, READ_ONLY.as_bytes());
-            blocked.forbid(reply.freeze());
+            // Not all effects can go back, so READONLY would be untrue for a served command.
+            blocked.forbid(Refusal { if_unserved: reply.freeze(), if_served: Bytes::new() });
         }
     }
 
@@ -411,7 +412,8 @@ impl Connection {
         if let Some(blocked) = self.blocked.as_mut().filter(|_| !may_stay || error.is_some()) {
             let mut reply = BytesMut::new();
             error.filter(|_| may_stay).inspect(|error| encode::error(&mut reply, error.as_bytes()));
-            blocked.forbid(reply.freeze());
+            let reply = reply.freeze();
+            blocked.forbid(Refusal { if_unserved: reply.clone(), if_served: reply });
         }
         if !may_stay && self.phase != Phase::Dropped {
             // Messages have no end, so they must stop now.

@@ -34,7 +34,7 @@ async fn a_waiting_worker_gets_each_element_once() {
 }
 
 #[tokio::test]
-async fn a_waiting_worker_is_refused_when_its_cluster_becomes_a_standby() {
+async fn a_new_standby_refuses_a_waiting_worker_and_lets_readers_wait() {
     use crema_shard::message::standby::{READ_ONLY, Stage, Standby};
     use tokio::io::AsyncWriteExt;
 
@@ -46,9 +46,11 @@ async fn a_waiting_worker_is_refused_when_its_cluster_becomes_a_standby() {
     let demote = async {
         // This write follows the registration of the worker.
         cache.put("{l}other", "1").await.unwrap();
-        let standby = Standby { stage: Stage::Loads, writer: 1, current_ms: 0 };
+        let standby = Standby { stage: Stage::Follows, writer: 1, current_ms: 0 };
         operator.write_all(format!("STANDBY SET \"\" \"{standby}\"\r\n").as_bytes()).await.unwrap();
     };
     let (popped, ()) = in_time(async { tokio::join!(list.wait_pop_front(Duration::MAX), demote) }).await;
     assert_eq!(popped, Err(CacheError::NotApplied { reason: READ_ONLY.to_owned() }));
+    let entries = cache.stream::<String>("s").wait_read_after(crate::StreamId::ZERO, 1, Duration::from_millis(1)).await;
+    assert_eq!(entries.map(|entries| entries.len()), Ok(0));
 }
