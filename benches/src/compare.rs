@@ -62,7 +62,7 @@ pub(crate) enum Clients {
     Of(Vec<Target>),
     /// They use any node of Crema, which forwards their commands.
     AnyNode,
-    /// They all use one node of Crema. Such a way needs a cluster of its own, because the leaders move there.
+    /// They all use one node of Crema, and the leaders move there.
     OneAddress,
     /// They ask the leader of each key in Crema, as Redis Cluster clients do.
     AtLeaders,

@@ -195,10 +195,11 @@ fn start_crema(program: &Path, name: &str, args: &Args, servers: &mut Vec<Server
     // It runs in a temporary directory.
     let flags: &[&str] = if args.disk { &["--processes", "--data-dir=data"] } else { &["--processes"] };
     let start = || Dev::start_program(program, NODES, args.shards.unwrap_or(AUTO_SHARDS), flags).map(Servers::Crema);
-    servers.push(start()?);
-    ways.push(way(format!("{name}, one address"), servers, Clients::OneAddress));
-    servers.push(start()?);
-    for (how, clients) in [("any node", Clients::AnyNode), ("cluster client", Clients::AtLeaders)] {
+    // Each way needs a cluster of its own, because the rules fit the shards and the leaders to the clients.
+    let all =
+        [("one address", Clients::OneAddress), ("any node", Clients::AnyNode), ("cluster client", Clients::AtLeaders)];
+    for (how, clients) in all {
+        servers.push(start()?);
         ways.push(way(format!("{name}, {how}"), servers, clients));
     }
     Ok(())
