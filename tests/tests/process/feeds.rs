@@ -410,14 +410,17 @@ fn workers_that_wait_at_any_node_take_no_job_of_a_new_standby() {
     let mut s = client(&source, 1);
     run_all(&mut s, "RPUSH q 1 2 3\nZADD b 1 a\nXADD x 1-1 f v");
     let writes = ["BLPOP q 0", "BLMOVE q {q}done LEFT LEFT 0", "BZPOPMIN a b c 0"];
-    let wait = |node, command: &str| {
-        let mut worker = client(&copy, node);
+    let mut blocked = [0; 3];
+    // One after the other: on a busy machine, transactions of three nodes for the same keys need many attempts.
+    let mut wait = |node: u64, command: &str| {
+        let (mut worker, count) = (client(&copy, node), &mut blocked[node as usize - 1]);
         worker.send(format!("{command}\r\n").as_bytes()).unwrap();
+        *count += 1;
+        until_reply_has(&mut client(&copy, node), "INFO clients", &format!("blocked_clients:{count}\r"));
         worker
     };
     let workers = [1, 2, 3].map(|node| writes.map(|command| wait(node, command)));
     let mut readers = [1, 2, 3].map(|node| wait(node, "XREAD BLOCK 0 STREAMS x 0"));
-    (1..=3).for_each(|node| until_reply_has(&mut client(&copy, node), "INFO clients", "blocked_clients:4\r"));
 
     let _follower = follow(&copy, &source);
     for mut worker in workers.into_iter().flatten() {
