@@ -411,7 +411,7 @@ fn workers_that_wait_at_any_node_take_no_job_of_a_new_standby() {
     run_all(&mut s, "RPUSH q 1 2 3\nZADD b 1 a\nXADD x 1-1 f v");
     let writes = ["BLPOP q 0", "BLMOVE q {q}done LEFT LEFT 0", "BZPOPMIN a b c 0"];
     let mut blocked = [0; 3];
-    // One after the other: on a busy machine, transactions of three nodes for the same keys need many attempts.
+    // One after the other: on a busy machine, transactions of three nodes for the same keys take long.
     let mut wait = |node: u64, command: &str| {
         let (mut worker, count) = (client(&copy, node), &mut blocked[node as usize - 1]);
         worker.send(format!("{command}\r\n").as_bytes()).unwrap();
