@@ -21,6 +21,7 @@ pub struct KeyRef<'a> {
 
 impl<'a> KeyRef<'a> {
     /// `None` if the key is too long or the database does not exist.
+    #[inline]
     pub fn new(db: u8, bytes: &'a [u8]) -> Option<Self> {
         (bytes.len() <= limits::MAX_KEY_BYTES && db < limits::DATABASES).then(|| KeyRef {
             slot: slot_of(db, bytes),

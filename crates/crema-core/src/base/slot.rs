@@ -44,6 +44,7 @@ impl SlotRange {
         self.start <= other.start && other.end <= self.end
     }
     /// Whether the range has `slot`.
+    #[inline]
     pub fn contains(&self, slot: Slot) -> bool {
         (self.start..self.end).contains(&slot.0)
     }

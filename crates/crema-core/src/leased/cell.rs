@@ -78,11 +78,13 @@ impl ReadCell {
     }
 
     /// Whether the cell is open. For a reader, this is only a hint.
+    #[inline]
     pub fn is_open(&self) -> bool {
         self.term.load(Relaxed) != 0
     }
 
     /// Begins a read. `None`: ask the driver.
+    #[inline]
     pub fn begin(&self) -> Option<Seen> {
         let version = self.version.load(Acquire);
         let term = self.term.load(Acquire);
@@ -102,6 +104,7 @@ impl ReadCell {
     }
 
     /// Whether a value that was read after `seen` and before `clock` is valid.
+    #[inline]
     pub fn still(&self, seen: Seen, clock: u64) -> bool {
         fence(Acquire);
         let bound = self.bound.load(Acquire);

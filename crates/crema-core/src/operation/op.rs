@@ -161,6 +161,7 @@ impl<'a> Op<'a> {
     }
 
     /// The key, for operations on one.
+    #[inline]
     pub fn key(&self) -> Option<KeyRef<'a>> {
         if let Scope::Key(key) = self.scope() { Some(key) } else { None }
     }

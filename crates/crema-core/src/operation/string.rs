@@ -41,6 +41,7 @@ pub struct Get<'a> {
 }
 
 impl Get<'_> {
+    #[inline]
     pub(super) fn read<'e>(&self, entry: Option<Entry<'e>>) -> Result<ReplyRef<'e>, OpError> {
         Ok(text_of(entry)?.map_or(ReplyRef::Nil, ReplyRef::Bulk))
     }

@@ -104,6 +104,7 @@ impl Database {
         index.and_then(|index| self.slot_sizes.get(index)).map_or(0, |sizes| sizes.bytes.load(Relaxed))
     }
 
+    #[inline]
     pub(super) fn slot(&self, slot: Slot) -> Option<&RwLock<Directory>> {
         self.range.contains(slot).then(|| &self.slots[usize::from(slot.0 - self.range.start)])
     }

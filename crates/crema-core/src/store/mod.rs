@@ -190,6 +190,7 @@ impl Table {
         Table { databases, uses: self.uses.clone(), ..*self }
     }
 
+    #[inline]
     pub(crate) fn hash(&self, db: u8, key: &[u8]) -> u64 {
         key_hash(self.seed, db, key)
     }
@@ -198,6 +199,7 @@ impl Table {
         self.hash(r.db(), r.key())
     }
 
+    #[inline]
     fn database(&self, db: u8) -> Option<&Arc<Database>> {
         self.databases.get(usize::from(db))?.as_ref()
     }

@@ -13,10 +13,11 @@ use crate::resp::leased::Writer;
 use crate::resp::plan;
 use crate::resp::shared::stats::{Counts, Tally};
 use bytes::BytesMut;
-use crema_core::Op;
+
 use crema_core::command::{Args, BLOCKING, FAST, Parsed, READONLY, Row, prepare_row, table};
 use crema_core::store::TOUCHED_AT_ONCE;
 use crema_core::version::RUN_VERSION;
+use crema_core::{KeyRef, Op, Published};
 use crema_shard::client::request::LeasedRead;
 use smallvec::SmallVec;
 use std::ops::Range;
@@ -63,14 +64,14 @@ fn row_of_read(name: &[u8]) -> Option<&'static Row> {
 impl ReadGroup<'_> {
     /// Behind open writes. They wait if nothing follows them, and if this node has the leases.
     pub(super) fn wait(self) -> Grouped {
-        let (mut commands, mut ops) = (Commands::default(), Few::new());
+        let (mut commands, mut reads) = (Commands::default(), Reads::default());
         commands.find(self.input.bytes());
         let wait = commands.ends.last() == Some(&self.input.bytes().len())
             && commands.rows.iter().all(|row| row.has(FAST))
             && self.context.view.cluster_version >= RUN_VERSION
             && {
-                commands.parse(self.input.bytes(), &self.context, self.state, &mut ops);
-                ops.len() == commands.rows.len()
+                commands.parse(self.input.bytes(), &self.context, self.state, &mut reads);
+                reads.ops.len() == commands.rows.len()
             };
         Grouped { examined: commands.rows.len() as u64, answered: 0, wait }
     }
@@ -78,22 +79,25 @@ impl ReadGroup<'_> {
     /// Answers them into the output, until it has so many bytes. Without an output, it only loads their records.
     pub(super) fn answer(self, output: Option<(&mut BytesMut, usize)>) -> Grouped {
         let ReadGroup { context, state, input, probe, tally } = self;
-        let (mut commands, mut ops) = (Commands::default(), Few::new());
+        let (mut commands, mut reads) = (Commands::default(), Reads::default());
         commands.find(input.bytes());
-        commands.parse(input.bytes(), &context, state, &mut ops);
-        LeasedRead::touch(context.view, &ops);
+        commands.parse(input.bytes(), &context, state, &mut reads);
+        let Reads { ops, keys } = &reads;
+        if keys.len() > 1 {
+            Published::touch(keys.iter().copied());
+        }
         // What keeps the first one out of a group probably holds for the next ones, too.
         let examined = if ops.is_empty() { commands.rows.len() } else { ops.len() } as u64;
         let Some((out, most)) = output.filter(|_| !ops.is_empty()) else {
             return Grouped { examined, ..Grouped::default() };
         };
         let mut writer = Writer::new(out, &commands.rows, state.proto).until(most);
-        let answered = writer.read(&context, &ops);
+        let answered = writer.read(&context, ops);
         let Some(last) = answered.checked_sub(1) else { return Grouped { examined, ..Grouped::default() } };
         let (front, now) = (context.front, context.now.mono);
         let routing = ClientKind::of(context.kind, context.rule(), state, context.view);
         let mut counts = Counts::default();
-        for (position, key) in ops[..answered].iter().filter_map(Op::key).enumerate() {
+        for (position, &(_, key)) in keys[..answered].iter().enumerate() {
             probe.read(front, now, key);
             probe.traffic.count(routing, commands.ends[position] < input.bytes().len(), || Some(key.slot));
             counts += Counts { calls: 1, ..writer.counts_of(position) };
@@ -102,13 +106,21 @@ impl ReadGroup<'_> {
                 tally.replied(row.name, &front.stats, now, std::mem::take(&mut counts));
             }
         }
-        drop(ops);
+        drop(reads);
         input.finish_all(commands.ends[last]);
         state.command = commands.rows[last].name;
         state.locality.count_local(answered as u64);
         state.info.is_paused.store(false, Ordering::Relaxed);
         Grouped { examined, answered: answered as u64, wait: false }
     }
+}
+
+/// The first of the [`Commands`], as far as they only read, and this node has leases for them.
+#[derive(Default)]
+struct Reads<'a> {
+    ops: Few<Op<'a>>,
+    /// The replica and the key of each.
+    keys: Few<(&'a Published, KeyRef<'a>)>,
 }
 
 /// The short reads with which an input begins.
@@ -139,9 +151,8 @@ impl Commands {
         }
     }
 
-    /// The operations of the first commands, as far as they only read, and this node has leases for them.
     #[inline]
-    fn parse<'a>(&'a self, input: &'a [u8], context: &Context<'_>, state: &mut ClientState, ops: &mut Few<Op<'a>>) {
+    fn parse<'a>(&'a self, input: &'a [u8], context: &Context<'a>, state: &mut ClientState, reads: &mut Reads<'a>) {
         if !Probe::needs_only_keys(context.front) {
             return;
         }
@@ -151,13 +162,14 @@ impl Commands {
             if !plan::only_reads(context, state, &command) {
                 return;
             }
-            let Ok(Parsed::One(op)) = command.parse() else { return };
-            let has_lease = LeasedRead::replica(context.view, &op).is_some_and(|replica| replica.cell().is_open());
+            let (Ok(Parsed::One(op)), Some(key)) = (command.parse(), command.footprint().only_key()) else { return };
+            let Some(replica) = LeasedRead::replica(context.view, &op) else { return };
             // A condition belongs into a transaction.
-            if !has_lease || matches!(op, Op::Require(_)) {
+            if !replica.cell().is_open() || matches!(op, Op::Require(_)) {
                 return;
             }
-            ops.push(op);
+            reads.ops.push(op);
+            reads.keys.push((replica, key));
         }
     }
 }

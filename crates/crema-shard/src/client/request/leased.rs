@@ -147,7 +147,7 @@ impl LeasedRead {
     }
 
     /// Makes the next reads of these keys faster, and changes nothing.
-    pub fn touch(view: &RoutingView, ops: &[Op<'_>]) {
+    fn touch(view: &RoutingView, ops: &[Op<'_>]) {
         for group in ops.chunks(TOUCHED_AT_ONCE).filter(|group| group.len() > 1) {
             let keys: SmallVec<[_; TOUCHED_AT_ONCE]> =
                 group.iter().map_while(|op| Some((LeasedRead::replica(view, op)?, op.key()?))).collect();
