@@ -58,7 +58,12 @@ fn a_backup_during_transfers_has_the_right_sum_in_another_cluster_and_in_redis()
             wait_until("further transfers", || transfers.load(SeqCst) > before + 20);
             ends(spawn(&cluster, "backup", &[file]), 0, "Wrote ");
             run_all(&mut r, "DEBUG RELOAD NOSAVE");
-            import(&target, &[file, "--flush", "--verify"], 0, "It has 1 user, which only --users imports.");
+            import(
+                &target,
+                &[file, "--flush", "--verify"],
+                0,
+                "It has 1 user, which only an import or restore with --users brings.",
+            );
             assert_eq!([sum(&mut r), sum(&mut t)], [100 * ACCOUNTS as i64; 2]);
         }
         stop.store(true, SeqCst);

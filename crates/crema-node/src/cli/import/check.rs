@@ -330,7 +330,10 @@ impl Survey {
             );
         }
         if self.users > 0 && !takes_users {
-            lines.push(format!("It has {}, which only --users imports.", counted(self.users, "user", "users")));
+            lines.push(format!(
+                "It has {}, which only an import or restore with --users brings.",
+                counted(self.users, "user", "users")
+            ));
         }
         if !self.settings.is_empty() {
             lines.push(format!("It has settings, which an import leaves to CONFIG SET: {}.", self.settings.join(", ")));
