@@ -1,7 +1,7 @@
 //! The readers of a feed: restores to a moment, replicas of Redis, and standbys.
 
 use super::import::{assert_same_data, ends, fill, run_all, spawn, start_redis, wait_for_line, wait_until};
-use super::{REPLY, client, dialogue, noise, shown, until_reply_has};
+use super::{REPLY, Signal, client, dialogue, noise, shown, until_reply_has};
 use crema_tests::process::bucket::{Bucket, NO_SEAWEEDFS, SECRET};
 use crema_tests::process::ports::Use;
 use crema_tests::process::resp::{Client, Value, encode};
@@ -420,15 +420,40 @@ fn workers_that_wait_at_any_node_take_no_job_of_a_new_standby() {
         worker
     };
     let workers = [1, 2, 3].map(|node| writes.map(|command| wait(node, command)));
-    let mut readers = [1, 2, 3].map(|node| wait(node, "XREAD BLOCK 0 STREAMS x 0"));
+    let readers = [1, 2, 3].map(|node| wait(node, "XREAD BLOCK 0 STREAMS x 0"));
 
     let _follower = follow(&copy, &source);
     for mut worker in workers.into_iter().flatten() {
         let reply = worker.read().unwrap();
         assert!(matches!(&reply, Value::Error(why) if why.starts_with("READONLY")), "{reply:?}");
     }
-    readers.iter_mut().for_each(|reader| assert_eq!(shown(&reader.read().unwrap()), "[[x [[1-1 [f v]]]]]"));
-    dialogue(&mut client(&copy, 2), "LRANGE q 0 -1 -> [1 2 3]\nZCARD b -> 1");
+    for mut reader in readers {
+        let reply = reader.read().unwrap();
+        assert!(matches!(&reply, Value::Error(why) if why.starts_with("LOADING")), "{reply:?}");
+    }
+    let mut c = client(&copy, 2);
+    dialogue(&mut c, "LRANGE q 0 -1 -> [1 2 3]\nZCARD b -> 1");
+
+    let mut reader = client(&copy, 3);
+    reader.send(b"XREAD BLOCK 0 STREAMS x 1-1\r\n").unwrap();
+    until_reply_has(&mut client(&copy, 3), "INFO clients", "blocked_clients:1\r");
+    run_all(&mut s, "XADD x 2-1 f w");
+    assert_eq!(shown(&reader.read().unwrap()), "[[x [[2-1 [f w]]]]]");
+}
+
+#[test]
+fn a_worker_at_a_stalled_node_takes_no_job_of_a_new_standby() {
+    let _turn = turn().unwrap();
+    let source = Cluster::ready_keeping(Keeps::Memory, 1, 1, &[NO_DEADLINE]).unwrap();
+    let mut copy = Cluster::ready_keeping(Keeps::Memory, 3, 1, &[NO_DEADLINE]).unwrap();
+    run_all(&mut client(&source, 1), "RPUSH q 1 2 3");
+    let mut worker = client(&copy, 3);
+    worker.send(b"BLPOP q 0\r\n").unwrap();
+    until_reply_has(&mut client(&copy, 3), "INFO clients", "blocked_clients:1\r");
+    copy.process(3).signal(Signal::STOP).unwrap();
+
+    let _follower = follow(&copy, &source);
+    dialogue(&mut client(&copy, 2), "LRANGE q 0 -1 -> [1 2 3]");
 }
 
 #[test]

@@ -212,14 +212,16 @@ impl CacheClient {
         while !shared.waiting.is_closed() {
             let (stopping, table_changed) = (shared.stopping.notified(), shared.client.table_changed.notified());
             conn.outbox().take(&mut results, &mut Vec::new());
-            // In a standby, it would take the elements that arrive from the source.
-            let refusal = if changes_keys { refusal_of_standby(&shared.client.view(), true) } else { None };
+            // In a standby, a write would take the elements that arrive, and a read could see a part of a copy.
+            let refusal = refusal_of_standby(&shared.client.view(), changes_keys);
             match results.pop() {
                 Some((_, ClientResult::Reply(Reply::Error(OpError::Unblocked)))) => {
                     return Err(refusal.unwrap_or(CacheError::Stopped));
                 }
                 // The elements go back when the connection closes.
-                Some((_, ClientResult::Reply(_))) if refusal.is_some() => return Ok(ClientResult::Unknown),
+                Some((_, ClientResult::Reply(_))) if refusal.is_some() => {
+                    return refusal.filter(|_| !changes_keys).map_or(Ok(ClientResult::Unknown), Err);
+                }
                 Some((_, result)) => {
                     // Nothing may await between this signal and the program, which could drop the future there.
                     conn.wait(token).signal(WaitSignal::Delivered);

@@ -120,7 +120,7 @@ fn obstacle<'a>(ctx: &Context<'_>, state: &ClientState, command: &Command<'a>) -
     } else if front.backups.restore.is_closed() && !state.info.is_program && waits_for_restore(row) {
         Obstacle::Restoring
     } else if (front.live.is_standby() || state.standby_writer.is_some())
-        && let Some(error) = standby::refusal(ctx, state, row)
+        && let Some(error) = standby::refusal(ctx.view, state, row)
     {
         Obstacle::Standby(error)
     } else if state.multi.is_some() && !row.has(UNQUEUED) {

@@ -10,6 +10,7 @@ use crate::resp::client::{ClientState, Context, Multi};
 use bytes::{Bytes, BytesMut};
 use crema_core::command::{Args, Cmd, Row, Script};
 use crema_core::resp::encode;
+use crema_shard::RoutingView;
 use crema_shard::message::shared::{Change, Edits, Name};
 use crema_shard::message::standby::{LOADING, READ_ONLY, Stage, Standby};
 
@@ -44,13 +45,13 @@ fn checked(entry: &[u8]) -> Option<Bytes> {
 
 /// The error for a command that may not run now.
 #[cold]
-pub(crate) fn refusal(ctx: &Context<'_>, state: &ClientState, row: &Row) -> Option<&'static str> {
+pub(crate) fn refusal(view: &RoutingView, state: &ClientState, row: &Row) -> Option<&'static str> {
     let changes = |row: &Row| row.may_write() || matches!(row.cmd, Cmd::Scripts(Script::ScriptFlush));
     let reads = |row: &Row| row.cmd.is_data() || matches!(row.cmd, Cmd::Scripts(_) | Cmd::Watch | Cmd::WatchChanges);
     let has = |test: &dyn Fn(&Row) -> bool| {
         test(row) || matches!(row.cmd, Cmd::Exec) && state.multi.iter().flat_map(Multi::commands).any(test)
     };
-    let standby = ctx.view.shared.last_standby();
+    let standby = view.shared.last_standby();
     match (state.standby_writer, standby.map(|it| (it.stage, it.writer))) {
         (None, None | Some((Stage::Promoted, _))) => None,
         (None, _) if has(&changes) => Some(READ_ONLY),

@@ -9,7 +9,7 @@ use super::window::Window;
 use super::{Connection, Link, YIELD_COMMANDS, input, resending};
 use crate::clock;
 use crate::resp::client::{Context, Plan, Replies};
-use crate::resp::commands::{acl, clients, pubsub};
+use crate::resp::commands::{acl, clients, pubsub, standby};
 use crate::resp::plan::{self, plan};
 use crate::resp::shared::diagnostics::monitor::Monitor;
 use crate::resp::shared::stats::Counts;
@@ -20,7 +20,6 @@ use crema_core::operation::cross_shard::CrossShard;
 use crema_core::resp::encode;
 use crema_core::{MonoTime, Now, Run};
 use crema_shard::client::request::{Arrival, Load, Planned, Request, RunCommand, Sequencer};
-use crema_shard::message::standby::READ_ONLY;
 use crema_shard::{ClientRequest, ConnId, RoutingView, Token};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -376,7 +375,7 @@ impl Connection {
             self.link.front.follow(view);
             self.table_revision = view.shared.revision;
             if view.shared.standby().is_some() {
-                self.refuse_blocked_write();
+                self.refuse_blocked(view);
             }
         }
         if self.has_old_rights() {
@@ -384,19 +383,21 @@ impl Connection {
         }
     }
 
-    /// In a standby, it would take the elements that arrive from the source.
+    /// In a standby, a write would take the elements that arrive, and a read could see a part of a copy.
     #[cold]
-    fn refuse_blocked_write(&mut self) {
+    fn refuse_blocked(&mut self, view: &RoutingView) {
         let caller = Caller { db: self.state.db, ..Caller::default() };
         let waiting = self.state.login.blocking.as_ref().and_then(|args| prepare(args.args(), caller).ok());
-        if let Some(blocked) = &mut self.blocked
-            && !blocked.takes_nothing
-            && waiting.is_some_and(|command| command.row.may_write())
+        if let Some(blocked) = self.blocked.as_mut().filter(|blocked| !blocked.takes_nothing)
+            && let Some(command) = waiting
+            && let Some(error) = standby::refusal(view, &self.state, command.row)
         {
             let mut reply = BytesMut::new();
-            encode::error(&mut reply, READ_ONLY.as_bytes());
-            // Not all effects can go back, so READONLY would be untrue for a served command.
-            blocked.forbid(Refusal { if_unserved: reply.freeze(), if_served: Bytes::new() });
+            encode::error(&mut reply, error.as_bytes());
+            let if_unserved = reply.freeze();
+            // Not all effects can go back, so the error would be untrue for a served write.
+            let if_served = if command.row.may_write() { Bytes::new() } else { if_unserved.clone() };
+            blocked.forbid(Refusal { if_unserved, if_served });
         }
     }
 
