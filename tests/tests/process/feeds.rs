@@ -2,6 +2,7 @@
 
 use super::import::{assert_same_data, ends, fill, run_all, spawn, start_redis, wait_for_line, wait_until};
 use super::{REPLY, Signal, client, dialogue, noise, shown, until_reply_has};
+use crema_shard::message::standby::{Stage, Standby};
 use crema_tests::process::bucket::{Bucket, NO_SEAWEEDFS, SECRET};
 use crema_tests::process::ports::Use;
 use crema_tests::process::resp::{Client, Value, encode};
@@ -451,6 +452,11 @@ fn a_worker_at_a_stalled_node_takes_no_job_of_a_new_standby() {
     worker.send(b"BLPOP q 0\r\n").unwrap();
     until_reply_has(&mut client(&copy, 3), "INFO clients", "blocked_clients:1\r");
     copy.process(3).signal(Signal::STOP).unwrap();
+    // An earlier follower has ended right after this step.
+    let entry = Standby { stage: Stage::Loads, writer: 1, current_ms: 0 };
+    let mut operator = client(&copy, 1);
+    operator.send(format!("STANDBY SET \"\" \"{entry}\"\r\n").as_bytes()).unwrap();
+    assert_eq!(shown(&operator.read().unwrap()), "OK");
 
     let _follower = follow(&copy, &source);
     dialogue(&mut client(&copy, 2), "LRANGE q 0 -1 -> [1 2 3]");

@@ -13,7 +13,6 @@ use crate::resp::leased::Writer;
 use crate::resp::plan;
 use crate::resp::shared::stats::{Counts, Tally};
 use bytes::BytesMut;
-
 use crema_core::command::{Args, BLOCKING, FAST, Parsed, READONLY, Row, prepare_row, table};
 use crema_core::store::TOUCHED_AT_ONCE;
 use crema_core::version::RUN_VERSION;

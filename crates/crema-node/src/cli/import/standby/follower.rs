@@ -26,6 +26,7 @@ use crema_core::MonoTime;
 use crema_core::limits::MAX_REQUEST_BYTES;
 use crema_core::log::export::IMPORT_MARKER;
 use crema_core::operation::backup::MAX_PAUSE_MS;
+use crema_core::shard_state::waiters::LEASE_MS;
 use crema_shard::message::standby::Stage;
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -34,6 +35,8 @@ use std::time::Duration;
 const PAUSE: RangeInclusive<Duration> = Duration::from_millis(100)..=Duration::from_secs(5);
 /// The source keeps a feed for as long.
 const EXPIRY_LEASE: Duration = Duration::from_millis(MAX_PAUSE_MS);
+/// After this time, a shard with a leader has removed the waiters of a node that does not answer.
+const END_OF_WAITERS: Duration = Duration::from_millis(LEASE_MS * 3 / 2);
 /// How often the table gets the age of the copy.
 const REPORT_PERIOD: Duration = Duration::from_secs(5);
 /// A smaller transaction would be refused for the same reason.
@@ -131,7 +134,7 @@ impl Follower<'_> {
                         server.addr
                     ))));
                 }
-                self.copy(server, client, id)
+                self.copy(server, client, id, position.is_none())
             }
             (Answer::Continues(id), Some(position), Some(next)) => {
                 let id = id.and_then(|id| ReplicationId::parse(&id)).ok_or_else(no_crema)?;
@@ -205,7 +208,7 @@ impl Follower<'_> {
     }
 
     /// The standby keeps its last copy until the new one is in a file here, and has passed the check.
-    fn copy(&mut self, server: &Server, mut client: Client, id: ReplicationId) -> Result<(), End> {
+    fn copy(&mut self, server: &Server, mut client: Client, id: ReplicationId, is_first: bool) -> Result<(), End> {
         say(format!("Fetching a full copy from {}.", server.addr));
         let (began_ms, mut parts) = (now_ms(), [fetch::receive(server, &mut client)?]);
         // The file has the indexes of its moment. The server would show later ones.
@@ -221,6 +224,10 @@ impl Follower<'_> {
             self.take_over(Stage::Loads)?;
         }
         self.enter(Stage::Loads)?;
+        if is_first {
+            // A stalled or lost node cannot end its blocked writes. They would take elements of the copy.
+            std::thread::sleep(END_OF_WAITERS);
+        }
         (import.cluster, import.is_replaying, self.expiry) = (self.table.writer(), true, None);
         import.flush()?;
         self.expiry = Some(Pause::begin(self.table.writer(), EXPIRY_LEASE)?);

@@ -5,12 +5,7 @@ use crate::cli::import::tunnel;
 use crate::import::client::{Pipeline, Value};
 use crate::import::cluster::Cluster;
 use crate::import::{Done, failed};
-use crema_core::shard_state::waiters::LEASE_MS;
 use crema_shard::message::standby::{Stage, Standby};
-use std::time::Duration;
-
-/// After this time, the shards have removed the waiters of a node that does not answer.
-const END_OF_WAITERS: Duration = Duration::from_millis(LEASE_MS * 3 / 2);
 
 pub(super) struct Table {
     cluster: Cluster,
@@ -41,16 +36,10 @@ impl Table {
 
     /// Makes this program the only one that can write. Returns `false` if the entry has changed since it was read.
     pub(super) fn take_over(&mut self, stage: Stage) -> Done<bool> {
-        let was_open = self.entry.is_none_or(|entry| entry.stage == Stage::Promoted);
         let (writer, current_ms) = self.entry.map_or((0, 0), |entry| (entry.writer, entry.current_ms));
         // Two programs must not write the same entry, because a repeated change counts as a success.
         let step = getrandom::u32().map_err(|error| failed(format!("cannot get a random number: {error}")))?;
-        let has_won = self.replace(Standby { stage, writer: writer + 1 + u64::from(step), current_ms })?;
-        if has_won && was_open {
-            // A stalled or lost node cannot end its blocked writes. They would take elements of the copy.
-            std::thread::sleep(END_OF_WAITERS);
-        }
-        Ok(has_won)
+        self.replace(Standby { stage, writer: writer + 1 + u64::from(step), current_ms })
     }
 
     /// After [`Table::take_over`].
