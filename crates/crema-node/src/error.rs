@@ -187,6 +187,7 @@ pub(crate) fn refusal(refusal: Refusal) -> CacheError {
         Refusal::WrongShard | Refusal::CrossSlot => "the slot of the key was moving".to_owned(),
         Refusal::AfterFailure => "an earlier write has failed".to_owned(),
         Refusal::TooLarge => return CacheError::Invalid("the request is too large".to_owned()),
+        Refusal::Standby => crema_shard::message::standby::READ_ONLY.to_owned(),
         Refusal::ShuttingDown => return CacheError::Stopped,
     };
     CacheError::NotApplied { reason }

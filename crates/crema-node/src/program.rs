@@ -15,7 +15,7 @@ pub(crate) const COMMIT: &str = env!("CREMA_COMMIT");
 const FINGERPRINTS: [Fingerprint; 3] = [
     Fingerprint { version: 16, hash: 0x79aa_7f3a_5ae8_001e },
     Fingerprint { version: 17, hash: 0xcbaf_c485_2919_b574 },
-    Fingerprint { version: 18, hash: 0x2056_3623_3086_370d },
+    Fingerprint { version: 18, hash: 0xcb9e_78b0_7a90_2d3e },
 ];
 
 /// A hash of the golden files of a cluster version.

@@ -95,6 +95,8 @@ pub enum Refusal {
     ShuttingDown,
     /// It may depend on an earlier write of its connection, which has failed. See [`crate::client::request::Sequencer`].
     AfterFailure,
+    /// The cluster has become a standby since the request was permitted.
+    Standby,
 }
 
 /// A finished request.

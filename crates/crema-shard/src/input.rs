@@ -272,6 +272,8 @@ pub struct ClientRequest {
     /// The epoch of the view by which its keys are in one shard, or by which it may follow other requests without
     /// waiting. [`ANY_EPOCH`] if it relies on no view.
     pub planned_in: crema_core::Epoch,
+    /// The epoch of the view by which it may write. The host refuses the write if the cluster has become a standby since.
+    pub permitted_in: crema_core::Epoch,
     /// Whether the commands of its run would have to keep their order in different shards, too.
     pub is_ordered: bool,
     /// `None` unless it is a write that must not run after an earlier one of its connection was dropped.
@@ -302,7 +304,7 @@ pub struct Follows {
     pub in_all_shards: bool,
 }
 
-/// See [`ClientRequest::planned_in`].
+/// See [`ClientRequest::planned_in`] and [`ClientRequest::permitted_in`].
 pub const ANY_EPOCH: crema_core::Epoch = crema_core::Epoch(u64::MAX);
 
 /// Who executes a [`ClientRequest`], and what its result is.

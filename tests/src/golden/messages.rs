@@ -164,6 +164,7 @@ pub(super) fn pubsub_requests() -> impl IntoIterator<Item = (String, NodeRequest
             action: crema_core::search::CursorAction::Read(Some(7)),
             reader: crema_shard::message::CursorReader { db: 1, resp3: true, user: b"default" },
         },
+        Call::Quiesce { epoch: crema_core::Epoch(300) },
     ];
     let calls = calls.map(|call| (format!("Call {}", first_word(&call)), NodeRequest::Call(call)));
     lists.into_iter().chain(others.map(|request| (first_word(&request), request))).chain(calls)

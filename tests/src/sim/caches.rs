@@ -118,6 +118,7 @@ impl Caches {
                 room,
                 deadline,
                 planned_in: crema_shard::ANY_EPOCH,
+                permitted_in: crema_shard::ANY_EPOCH,
                 is_ordered: false,
                 follows: None,
             }

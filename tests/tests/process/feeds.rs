@@ -6,7 +6,7 @@ use crema_shard::message::standby::{Stage, Standby};
 use crema_tests::process::bucket::{Bucket, NO_SEAWEEDFS, SECRET};
 use crema_tests::process::ports::Use;
 use crema_tests::process::resp::{Client, Value, encode};
-use crema_tests::process::{Cluster, Keeps, NO_DEADLINE, Process, Scratch, http, turn};
+use crema_tests::process::{Cluster, Keeps, NO_DEADLINE, Process, Scratch, cluster, http, turn};
 use crema_tests::skip::skip;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -442,24 +442,51 @@ fn workers_that_wait_at_any_node_take_no_job_of_a_new_standby() {
     assert_eq!(shown(&reader.read().unwrap()), "[[x [[2-1 [f w]]]]]");
 }
 
-#[test]
-fn a_worker_at_a_stalled_node_takes_no_job_of_a_new_standby() {
-    let _turn = turn().unwrap();
-    let source = Cluster::ready_keeping(Keeps::Memory, 1, 1, &[NO_DEADLINE]).unwrap();
-    let mut copy = Cluster::ready_keeping(Keeps::Memory, 3, 1, &[NO_DEADLINE]).unwrap();
-    run_all(&mut client(&source, 1), "RPUSH q 1 2 3");
-    let mut worker = client(&copy, 3);
+/// The follower waits for node 3, which has stalled with a worker and an unread write.
+fn follow_with_stalled_node(source: &Cluster, copy: &mut Cluster) -> (Process, [Client; 2]) {
+    run_all(&mut client(source, 1), "RPUSH q 1 2 3");
+    let [mut worker, mut writer] = [(); 2].map(|()| client(copy, 3));
     worker.send(b"BLPOP q 0\r\n").unwrap();
-    until_reply_has(&mut client(&copy, 3), "INFO clients", "blocked_clients:1\r");
+    until_reply_has(&mut writer, "INFO clients", "blocked_clients:1\r");
     copy.process(3).signal(Signal::STOP).unwrap();
+    writer.send(b"SET stray 1\r\n").unwrap();
     // An earlier follower has ended right after this step.
     let entry = Standby { stage: Stage::Loads, writer: 1, current_ms: 0 };
-    let mut operator = client(&copy, 1);
+    let mut operator = client(copy, 1);
     operator.send(format!("STANDBY SET \"\" \"{entry}\"\r\n").as_bytes()).unwrap();
     assert_eq!(shown(&operator.read().unwrap()), "OK");
 
-    let _follower = follow(&copy, &source);
-    dialogue(&mut client(&copy, 2), "LRANGE q 0 -1 -> [1 2 3]");
+    let follower = standby(copy, &format!("follow redis://{}", source.addr(1, Use::Redis)));
+    wait_for_line(&follower, "The first copy waits for node", 1);
+    (follower, [worker, writer])
+}
+
+#[test]
+fn the_first_copy_waits_for_a_stalled_node_and_gets_nothing_from_its_clients() {
+    let _turn = turn().unwrap();
+    let source = Cluster::ready_keeping(Keeps::Memory, 1, 1, &[NO_DEADLINE]).unwrap();
+    let mut copy = Cluster::ready_keeping(Keeps::Memory, 3, 1, &[NO_DEADLINE]).unwrap();
+    let (follower, _clients) = follow_with_stalled_node(&source, &mut copy);
+
+    copy.process(3).signal(Signal::CONT).unwrap();
+    wait_for_line(&follower, "The standby follows", 1);
+    dialogue(&mut client(&copy, 3), "LRANGE q 0 -1 -> [1 2 3]\nEXISTS stray -> 0");
+}
+
+#[test]
+fn the_first_copy_goes_on_without_a_removed_node_which_cannot_return() {
+    let _turn = turn().unwrap();
+    let source = Cluster::ready_keeping(Keeps::Memory, 1, 1, &[NO_DEADLINE]).unwrap();
+    let mut copy = Cluster::ready_keeping(Keeps::Memory, 4, 1, &[NO_DEADLINE]).unwrap();
+    let (follower, _clients) = follow_with_stalled_node(&source, &mut copy);
+
+    let args = ["voters", "remove", "3", "--http-addr", &copy.addr(1, Use::Http).to_string()].map(String::from);
+    let (status, _, error) = cluster::run("voters", copy.scratch(), &args).unwrap();
+    assert!(status.success(), "{error}");
+    wait_for_line(&follower, "The standby follows", 1);
+    copy.process(3).signal(Signal::CONT).unwrap();
+    wait_for_line(copy.process(3), "has ended this incarnation", 1);
+    dialogue(&mut client(&copy, 2), "LRANGE q 0 -1 -> [1 2 3]\nEXISTS stray -> 0");
 }
 
 #[test]

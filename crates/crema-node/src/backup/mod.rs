@@ -30,7 +30,6 @@ use crema_core::log::export::Export;
 use crema_core::operation::rdb::file::{FileWriter, Flavour, REMOVED_USER_FIELD, SETTING_FIELD, USER_FIELD};
 use crema_core::version::FEED_VERSION;
 use crema_shard::message::shared::Name;
-use crema_shard::message::standby;
 use crema_shard::{BackupEvent, BackupRequest, FeedStart, RoutingView};
 use crossbeam::channel::{Receiver, unbounded};
 use directory::Directory;
@@ -282,7 +281,7 @@ impl Backups {
                             at_ms,
                         })?;
                     }
-                    if view.shared.standby().is_some_and(|it| it.stage == standby::Stage::Loads) {
+                    if view.shared.loads_copy() {
                         return Err("this standby has no whole copy at present".to_owned());
                     }
                     sink.begin(self.origin(&view));

@@ -59,6 +59,7 @@ async fn all_shards_answer(client: &Client) -> Option<()> {
         room: 1_024,
         deadline,
         planned_in: ANY_EPOCH,
+        permitted_in: ANY_EPOCH,
         is_ordered: false,
         follows: None,
     };

@@ -185,6 +185,7 @@ fn request(conn: u64, token: u64) -> ClientRequest {
         room: 1024,
         deadline: MonoTime(u64::MAX),
         planned_in: crema_shard::ANY_EPOCH,
+        permitted_in: crema_shard::ANY_EPOCH,
         is_ordered: false,
         follows: None,
     }

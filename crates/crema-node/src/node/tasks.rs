@@ -81,7 +81,7 @@ pub(super) async fn follow_events(
                     // Reopening the data directory would continue the same incarnation.
                     _ => format!(
                         "the cluster has ended this incarnation of node {node}{reported_by}: a newer process uses its id, \
-                         a recovery declared it stopped, or it was replaced after a long absence. This process ends. \
+                         a recovery declared it stopped, or it was replaced or forgotten after an absence. This process ends. \
                          Move its data directory away, if it has one, and start it again"
                     ),
                 };

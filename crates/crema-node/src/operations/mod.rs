@@ -275,7 +275,10 @@ impl CacheClient {
         self.wait_for_shards(until).await?;
         check_version(shared.client.view().cluster_version, "this operation", needs_version)
             .map_err(|refused| CacheError::Invalid(refused.to_string()))?;
-        refusal_of_standby(&shared.client.view(), changes_keys).map_or(Ok(()), Err)?;
+        let permitted_in = {
+            let view = shared.client.view();
+            refusal_of_standby(&view, changes_keys).map_or(Ok(view.epoch), Err)?
+        };
         let shard = match target {
             Target::Slot(slot) if !CrossShard::uses_cross_shard_session(&ops) => shared.client.view().shard_of(slot),
             _ => shard,
@@ -295,6 +298,7 @@ impl CacheClient {
             room: READ_ROOM,
             deadline,
             planned_in: crema_shard::ANY_EPOCH,
+            permitted_in,
             is_ordered: false,
             follows: None,
         };
@@ -349,6 +353,7 @@ impl CacheClient {
             room: WAITING_ROOM,
             deadline,
             planned_in: crema_shard::ANY_EPOCH,
+            permitted_in: crema_shard::ANY_EPOCH,
             is_ordered: false,
             follows: None,
         };

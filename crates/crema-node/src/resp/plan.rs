@@ -228,6 +228,9 @@ fn decide(
         }
         Cmd::ClientTracking => tracking::plan(ctx, state, args, out),
         Cmd::Info if ctx.patient && clients::is_unblocking(state) => Plan::Hold,
+        Cmd::Standby => {
+            standby::plan_call(ctx, state, row, args).unwrap_or_else(|| for_node(ctx, state, row, args, out))
+        }
         Cmd::Save => backup::save_and_wait(ctx, state, out),
         Cmd::Sync => backup::sync(state, args, out),
         Cmd::Psync => backup::psync(ctx, state, args, out),

@@ -504,6 +504,11 @@ impl Clients {
         self.messages.tracked()
     }
 
+    /// Whether a write or a blocking command of this node can still take effect.
+    pub(crate) fn has_writes(&self) -> bool {
+        self.dispatcher.has_writes() || self.gateway.has_writes() || self.open_waits() > 0
+    }
+
     /// Blocking commands that a shard may still know.
     pub(crate) fn open_waits(&self) -> usize {
         self.waits.count() + self.cross_shard_waits.count()

@@ -109,6 +109,10 @@ impl Clients {
             self.messages.copies.recreated(&mut cx.out, shard);
             self.gateway.recreated(shard, &mut cx.out.host.results);
         }
+        if state.shared.standby().is_some() && cx.state.as_ref().is_none_or(|before| before.shared.standby().is_none())
+        {
+            self.dispatcher.note_standby(state.epoch);
+        }
         self.dispatcher.set_cluster_version(state.cluster_version);
         if state.cluster_version >= LARGE_VERSION {
             self.gateway.allow_large(cx.config.process().gateway());

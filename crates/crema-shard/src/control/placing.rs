@@ -33,6 +33,10 @@ const GIVE_UP: Duration = Duration::from_secs(10);
 const MAX_OPEN: usize = 64;
 /// After this silence, a node without replicas can lose its place in a full table.
 const DEPARTED_AFTER: Duration = Duration::from_secs(600);
+/// So long, the first copy of a standby waits for such a node.
+const FIRST_COPY_PATIENCE: Duration = Duration::from_secs(10);
+/// Its follower asks more often, also if it must wait for a lost answer.
+const QUESTION_GAP: Duration = Duration::from_secs(3);
 /// Most nodes that are removed from the table at once.
 const FORGOTTEN_AT_ONCE: usize = 16;
 
@@ -58,6 +62,8 @@ pub(crate) struct Placing {
     decides_since: Option<MonoTime>,
     /// When departed nodes were last proposed to be removed.
     forgetting: Option<MonoTime>,
+    /// The times of the first and the last question of a first copy.
+    quiescing: Option<(MonoTime, MonoTime)>,
     /// Since when each node is present or away.
     seen: BTreeMap<NodeId, (bool, MonoTime)>,
 }
@@ -301,21 +307,48 @@ impl Placing {
     /// Removes departed nodes from a full table. Returns why the new node has to wait.
     pub(super) fn make_room(&mut self, cx: &mut ControlContext<'_>, state: &MetaState, now: Now) -> String {
         let full = format!("the cluster's table is full with {MAX_NODES} nodes");
+        if self.forget(cx, state, DEPARTED_AFTER, &full, now) {
+            return format!("{full}; departed nodes are being removed");
+        }
+        let minutes = DEPARTED_AFTER.as_secs() / 60;
+        format!(
+            "{full}. A node loses its place when it holds no replicas and has been silent for {minutes} minutes; \
+             none has yet"
+        )
+    }
+
+    /// Call this with each question of a first copy. That waits for all nodes, and no command removes one from the table.
+    pub(crate) fn forget_silent(&mut self, cx: &mut ControlContext<'_>, now: Now) {
+        let Some(state) = cx.state.clone().filter(|state| cx.leads_meta() && state.shared.loads_copy()) else { return };
+        // After a gap, this node may have been the absent one.
+        let ongoing = self.quiescing.filter(|(_, last)| now.mono.since(*last) < QUESTION_GAP);
+        let first = ongoing.map_or(now.mono, |(first, _)| first);
+        self.quiescing = Some((first, now.mono));
+        if now.mono.since(first) >= FIRST_COPY_PATIENCE {
+            self.forget(cx, &state, FIRST_COPY_PATIENCE, "the first copy of a standby waits for all nodes", now);
+        }
+    }
+
+    /// Removes and fences the nodes without replicas that have been silent for so long. Returns whether there are any.
+    fn forget(
+        &mut self,
+        cx: &mut ControlContext<'_>,
+        state: &MetaState,
+        silence: Duration,
+        why: &str,
+        now: Now,
+    ) -> bool {
         let since = self.decides_since.unwrap_or(now.mono);
         let last_heard = |node: &NodeId| cx.links.heard(*node).iter().map(|h| h.at).max();
         let mut departed: Vec<(bool, MonoTime, (NodeId, Incarnation))> = state
             .removable()
             .into_iter()
-            .filter(|(node, _)| !cx.links.is_live(*node))
+            .filter(|(node, _)| *node != cx.config.node && !cx.links.is_live(*node))
             .map(|(node, own)| (state.nodes[&node].declined, last_heard(&node).unwrap_or(since), (node, own)))
-            .filter(|(_, at, _)| now.mono.since(*at) >= DEPARTED_AFTER)
+            .filter(|(_, at, _)| now.mono.since(*at) >= silence)
             .collect();
         if departed.is_empty() {
-            let minutes = DEPARTED_AFTER.as_secs() / 60;
-            return format!(
-                "{full}. A node loses its place when it holds no replicas and has been silent for {minutes} minutes; \
-                 none has yet"
-            );
+            return false;
         }
         if self.forgetting.is_none_or(|at| now.mono.since(at) >= PROPOSED) {
             self.forgetting = Some(now.mono);
@@ -323,10 +356,10 @@ impl Placing {
             departed.sort_unstable();
             let nodes: Vec<_> = departed.into_iter().take(FORGOTTEN_AT_ONCE).map(|(.., node)| node).collect();
             let names: Vec<String> = nodes.iter().map(|(node, _)| node.to_string()).collect();
-            tracing::warn!("{full}: departed nodes are removed: {}", names.join(", "));
+            tracing::warn!("{why}: departed nodes are removed: {}", names.join(", "));
             cx.propose(&MetaCommand::Forget { nodes });
         }
-        format!("{full}; departed nodes are being removed")
+        true
     }
 
     // ---- moves -------------------------------------------------------------------------------------------------

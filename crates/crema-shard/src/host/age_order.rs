@@ -59,6 +59,10 @@ fn received_at(request: &Request) -> Option<WallTime> {
 }
 
 impl AgeOrder {
+    pub(super) fn is_empty(&self) -> bool {
+        self.held.values().all(|held| held.writes.is_empty())
+    }
+
     /// Call this before each tick, and before other inputs. A late tick shows a stall of this node.
     #[inline]
     pub(super) fn detect_stall(&mut self, tick_due: MonoTime, now: MonoTime) {

@@ -15,6 +15,7 @@ mod long_reads;
 mod observing;
 mod peers;
 mod poll;
+mod quiescing;
 mod table;
 mod tracer;
 mod transactions;

@@ -1,6 +1,6 @@
 //! The work that inputs have caused: requests go to the replicas, and answers come back, until nothing moves.
 
-use super::Host;
+use super::{Host, quiescing};
 use crate::client::copies::count_copies;
 use crate::client::{STEP_ID, kept_replies};
 use crate::effect::{Effects, Stage};
@@ -8,7 +8,7 @@ use crate::leader::Read;
 use crate::links::link::{Message, Room};
 use crate::members::Member;
 use crate::message::request_ids::{is_same_request, is_short_read};
-use crate::message::{Answer, MAX_FRAME_BYTES, NO_SHARD, Request, RequestBody, Ticket};
+use crate::message::{Answer, Call, MAX_FRAME_BYTES, NO_SHARD, NodeRequest, Request, RequestBody, Ticket};
 use crate::reshape::merge;
 use bytes::Bytes;
 use crema_core::limits::request_limits;
@@ -152,7 +152,14 @@ impl Host {
             }
             RequestBody::ReadIndex => self.cx.replicas.read(r.shard, ticket, Bytes::new(), (0, 0), &mut self.cx.out),
             RequestBody::Copies { index, on_disk } => count_copies(&mut self.cx, r.shard, ticket, index, on_disk),
-            RequestBody::PubSub { request } => self.clients.take_node_request(&mut self.cx, now, ticket, request),
+            RequestBody::PubSub { request } => match NodeRequest::decode(&request) {
+                Ok(NodeRequest::Call(Call::Quiesce { epoch })) => {
+                    self.control.placing.forget_silent(&mut self.cx.for_control(), now);
+                    let reply = quiescing::answer(&self.cx, &self.clients, &self.age_order, epoch);
+                    self.cx.out.host.answers.push((NO_SHARD, ticket, Answer::Outcome(Outcome::Reply(reply))));
+                }
+                _ => self.clients.take_node_request(&mut self.cx, now, ticket, request),
+            },
             RequestBody::Cancel { ids } => {
                 self.cx.links.link_to(origin).into_iter().for_each(|link| link.cancel(r.shard, &ids));
                 let ids: BTreeSet<u64> = ids.into_iter().collect();

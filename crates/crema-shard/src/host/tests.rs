@@ -14,6 +14,8 @@ use crema_core::{ClusterUuid, Epoch, Incarnation, KeyRef, Op, Process, Reply, Se
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
+mod quiescing;
+
 const OK: ClientResult = ClientResult::Reply(Reply::Ok);
 
 /// Three hosts, perfect connections, one clock.
@@ -24,6 +26,8 @@ struct Net {
     done: BTreeMap<(NodeId, u64), ClientResult>,
     notes: Vec<(NodeId, Note)>,
     next_token: u64,
+    /// The frames with requests from the first node to the second one get lost.
+    lost_requests: Option<(NodeId, NodeId)>,
 }
 
 fn incarnation(node: u64) -> Incarnation {
@@ -51,8 +55,15 @@ impl Net {
                 (NodeId(n), Host::new(config, now))
             })
             .collect();
-        let mut net =
-            Net { hosts, frames: VecDeque::new(), now, done: BTreeMap::new(), notes: Vec::new(), next_token: 0 };
+        let mut net = Net {
+            hosts,
+            frames: VecDeque::new(),
+            now,
+            done: BTreeMap::new(),
+            notes: Vec::new(),
+            next_token: 0,
+            lost_requests: None,
+        };
         for a in 1..=nodes {
             for b in (1..=nodes).filter(|b| *b != a) {
                 net.connect(a, b, true);
@@ -97,7 +108,8 @@ impl Net {
             }
             while let Some((from, s)) = self.frames.pop_front() {
                 idle = false;
-                if let Some(host) = self.hosts.get_mut(&s.to) {
+                let is_lost = self.lost_requests == Some((from, s.to)) && s.frame.first() == Some(&KIND_REQUESTS);
+                if let Some(host) = self.hosts.get_mut(&s.to).filter(|_| !is_lost) {
                     host.take_frame(self.now, from, process(from.0), s.channel, &s.frame).unwrap();
                 }
             }
@@ -122,25 +134,33 @@ impl Net {
 
     /// Returns what names the result in `done`.
     fn submit(&mut self, node: u64, op: Op<'_>, level: ReadLevel) -> (NodeId, u64) {
+        let request = self.request(node, Target::Slot(op.slot().unwrap()), encode_ops(&[op]).unwrap());
+        self.send(ClientRequest { write: op.is_write(), level, ..request })
+    }
+
+    /// A read of the one connection of this node.
+    fn request(&mut self, node: u64, target: Target, ops: Bytes) -> ClientRequest {
         self.next_token += 1;
-        let (conn, token, target) = (ConnId(node), Token(self.next_token), Target::Slot(op.slot().unwrap()));
-        let (write, ops, deadline) =
-            (op.is_write(), encode_ops(&[op]).unwrap(), self.now.mono.after(Duration::from_secs(5)));
-        let request = ClientRequest {
-            conn,
-            token,
+        ClientRequest {
+            conn: ConnId(node),
+            token: Token(self.next_token),
             target,
-            write,
-            level,
+            write: false,
+            level: ReadLevel::Linearizable,
             ops,
             room: 1024,
-            deadline,
+            deadline: self.now.mono.after(Duration::from_secs(5)),
             planned_in: crate::ANY_EPOCH,
+            permitted_in: crate::ANY_EPOCH,
             is_ordered: false,
             follows: None,
-        };
-        self.hosts.get_mut(&NodeId(node)).unwrap().submit(self.now, request);
-        (NodeId(node), token.0)
+        }
+    }
+
+    fn send(&mut self, request: ClientRequest) -> (NodeId, u64) {
+        let id = (NodeId(request.conn.0), request.token.0);
+        self.hosts.get_mut(&id.0).unwrap().submit(self.now, request);
+        id
     }
 
     fn set(&mut self, node: u64, name: &[u8], value: &[u8]) -> (NodeId, u64) {

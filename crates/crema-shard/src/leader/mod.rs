@@ -441,6 +441,11 @@ impl Leader {
         !self.queues.shard.is_empty()
     }
 
+    /// Those of clients, also in a job or a transaction.
+    pub(crate) fn has_queued_writes(&self) -> bool {
+        self.queues.shard.writes().chain(self.queues.cross_shard.writes()).next().is_some()
+    }
+
     /// Whether a read can go on.
     pub(crate) fn has_reads_to_do(&self) -> bool {
         self.reading.has_work()

@@ -1,9 +1,9 @@
 //! Requests about the connections of other nodes. See `docs/design/connections.md`.
 
 use super::as_bytes;
-use crema_core::NodeId;
 use crema_core::command::List;
 use crema_core::search::CursorAction;
+use crema_core::{Epoch, NodeId};
 use serde::{Deserialize, Serialize};
 
 /// The remainder of a client's id by this number is that of its node's id.
@@ -89,6 +89,12 @@ pub enum Call<'a> {
         #[serde(borrow)]
         reader: CursorReader<'a>,
     },
+    /// STANDBY QUIESCE. The host itself replies: with its id if it has no write or waiter any more, and otherwise with
+    /// `Nil`. The client gets the ids of the nodes that are not quiet. Needs cluster version 18.
+    Quiesce {
+        /// Of the table that lists the nodes. Each must have just this one.
+        epoch: Epoch,
+    },
 }
 
 impl<'a> Call<'a> {
@@ -103,7 +109,7 @@ impl<'a> Call<'a> {
     pub(crate) fn concerns(&self, node: NodeId) -> bool {
         match self {
             Call::List { .. } | Call::Kill { .. } | Call::Pause { .. } | Call::Unpause => true,
-            Call::AddScript { .. } | Call::ForgetScripts | Call::RunningFunction { .. } => true,
+            Call::AddScript { .. } | Call::ForgetScripts | Call::RunningFunction { .. } | Call::Quiesce { .. } => true,
             Call::Unblock { client, .. }
             | Call::Find { client, .. }
             | Call::Invalidate { client, .. }
@@ -115,7 +121,9 @@ impl<'a> Call<'a> {
         match *self {
             Call::List { filters, .. } | Call::Kill { filters, .. } => Some(filters),
             Call::Invalidate { keys, .. } => keys,
-            Call::Unblock { .. } | Call::Find { .. } | Call::Pause { .. } | Call::Unpause => None,
+            Call::Unblock { .. } | Call::Find { .. } | Call::Pause { .. } | Call::Unpause | Call::Quiesce { .. } => {
+                None
+            }
             Call::AddScript { .. } | Call::ForgetScripts | Call::RunningFunction { .. } | Call::Cursor { .. } => None,
         }
     }

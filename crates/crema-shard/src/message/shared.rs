@@ -91,6 +91,11 @@ impl Shared {
         self.last_standby().filter(|standby| standby.stage != Stage::Promoted)
     }
 
+    /// Whether it is a standby in [`Stage::Loads`].
+    pub fn loads_copy(&self) -> bool {
+        self.last_standby().is_some_and(|standby| standby.stage == Stage::Loads)
+    }
+
     /// With the next revision. `None` if it would be too large.
     pub fn edited(&self, edits: &Edits) -> Option<Shared> {
         let mut next = Shared { revision: self.revision.checked_add(1)?, entries: self.entries.clone() };

@@ -4,7 +4,8 @@
 //!   ask --> waits for room --> sent --all have answered, are lost, or the deadline has come--> one reply
 //! ```
 //!
-//! Nodes whose heartbeats are missed are left out. If any other node does not answer, the reply is an error.
+//! Nodes whose heartbeats are missed are left out. If any other node does not answer, the reply is an error. Only
+//! [`Call::Quiesce`] lists both kinds in its reply.
 
 use super::bulk;
 use crate::cursors;
@@ -93,6 +94,8 @@ enum Found {
     First(Option<Bytes>),
     /// The number of live nodes that have not confirmed a pause.
     Unconfirmed(usize),
+    /// The nodes that have not replied with their ids. Those that do not answer count, too.
+    Remaining(BTreeSet<NodeId>),
     Nothing,
     /// The highest reply about one client. It is absent only if all nodes say so, and otherwise the reply is nil.
     Client {
@@ -115,6 +118,7 @@ impl Found {
                 Found::Unconfirmed(asked.iter().filter(|peer| peer.answers).count())
             }
             NodeRequest::Call(Call::RunningFunction { .. } | Call::Cursor { .. }) => Found::First(None),
+            NodeRequest::Call(Call::Quiesce { .. }) => Found::Remaining(asked.iter().map(|peer| peer.node).collect()),
             NodeRequest::Call(Call::Unpause) => Found::Nothing,
             _ => Found::Sum(0),
         }
@@ -142,6 +146,7 @@ impl Found {
             }
             // A node without an agent has no clients.
             (Found::Unconfirmed(nodes), Reply::Ok | Reply::Int(Call::ABSENT)) => *nodes = nodes.saturating_sub(1),
+            (Found::Remaining(nodes), Reply::Int(node)) => _ = nodes.remove(&NodeId(node as u64)),
             (found, Reply::Error(e)) => *found = Found::Failed(e),
             _ => {}
         }
@@ -177,6 +182,7 @@ impl Found {
             (Found::Client { presence, .. }, _) => Reply::Int(presence),
             (Found::Unconfirmed(1..), _) => Reply::Encoded(Bytes::from_static(PARTIAL_PAUSE)),
             (Found::Unconfirmed(0) | Found::Nothing, _) => Reply::Ok,
+            (Found::Remaining(nodes), _) => Reply::Array(nodes.iter().map(|node| Reply::Int(node.0 as i64)).collect()),
             (Found::Failed(e), _) => Reply::Error(e),
         }
     }

@@ -41,6 +41,7 @@ impl Node {
             room: 0,
             deadline: MonoTime(9),
             planned_in: crate::ANY_EPOCH,
+            permitted_in: crate::ANY_EPOCH,
             is_ordered: false,
             follows: None,
         };

@@ -90,8 +90,8 @@ fn execute(front: &FrontConfig, call: Call<'_>, origin: NodeId) -> Reply {
         Call::RunningFunction { resp3 } => {
             return front.running_functions.oldest(if resp3 { Proto::Resp3 } else { Proto::Resp2 }, now);
         }
-        // The host answers it.
-        Call::Cursor { .. } => return Reply::Nil,
+        // The host answers these.
+        Call::Cursor { .. } | Call::Quiesce { .. } => return Reply::Nil,
         Call::Find { client, user } => match present(client) {
             Some(target) if tracking::sees_keys_of(front, &target, user) => {
                 target.add_tracker(origin);

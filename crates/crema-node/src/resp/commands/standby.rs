@@ -4,15 +4,18 @@
 //!   STANDBY GET             the entry of the table, or an empty string
 //!   STANDBY SET old new     replaces it, unless another program was faster
 //!   STANDBY WRITE number    makes this connection one of that writer
+//!   STANDBY QUIESCE         the nodes that lack this table, or can still have a write or a waiter
 //! ```
 
-use crate::resp::client::{ClientState, Context, Multi};
+use crate::resp::client::{ClientState, Context, Multi, Plan};
 use bytes::{Bytes, BytesMut};
-use crema_core::command::{Args, Cmd, Row, Script};
+use crema_core::command::{Args, Cmd, Format, Row, Script};
 use crema_core::resp::encode;
-use crema_shard::RoutingView;
+use crema_shard::client::request::{Request, Shape};
+use crema_shard::message::Call;
 use crema_shard::message::shared::{Change, Edits, Name};
 use crema_shard::message::standby::{LOADING, READ_ONLY, Stage, Standby};
+use crema_shard::{NodeRequest, RoutingView};
 
 const HAS_CHANGED: &str = "CHANGED another program has changed the standby";
 const NOT_YET: &str = "TRYAGAIN this node does not know that writer yet";
@@ -36,6 +39,14 @@ pub(super) fn run(ctx: &Context<'_>, state: &mut ClientState, args: Args<'_>, ou
         _ => encode::err(out, b"syntax error"),
     }
     None
+}
+
+/// `None` unless it is STANDBY QUIESCE.
+pub(crate) fn plan_call(ctx: &Context<'_>, state: &ClientState, row: &'static Row, args: Args<'_>) -> Option<Plan> {
+    (args.len() == 2 && args.get(1).eq_ignore_ascii_case(b"quiesce")).then(|| {
+        let call = NodeRequest::Call(Call::Quiesce { epoch: ctx.view.epoch }).encode();
+        Plan::Send(Request::to_nodes(call).replying(row.name, state.proto, Shape::One(Format::Plain)))
+    })
 }
 
 /// `None` for another text.

@@ -313,8 +313,11 @@ impl Connection {
         let is_call = answered_by == AnsweredBy::Nodes && command.reply.name.starts_with("client|");
         self.barrier = command.changes_subscriptions() || load.is_change || load.has_calls || is_call;
         self.queue.push(command);
-        let request =
-            ClientRequest { planned_in: view.epoch, ..request.of(self.link.conn.id(), token, room, deadline) };
+        let request = ClientRequest {
+            planned_in: view.epoch,
+            permitted_in: view.epoch,
+            ..request.of(self.link.conn.id(), token, room, deadline)
+        };
         self.sequencer.push(request, Arrival { load, ..arrival });
         if self.sequencer.is_waiting() {
             self.link.front.stats.pipeline_waits.fetch_add(1, Ordering::Relaxed);

@@ -712,6 +712,10 @@ impl Flow {
         self.window.is_empty() && self.unsent_reads.is_empty() && self.sent_reads.is_empty()
     }
 
+    pub(super) fn has_writes(&self) -> bool {
+        !self.window.is_empty()
+    }
+
     /// Whether no copy of a write up to this number can run any more. An absorbed shard executes nothing.
     pub(super) fn has_settled(&self, last: u64) -> bool {
         last <= self.settled || self.splits == ENDED

@@ -318,6 +318,10 @@ impl Flows {
         self.active.iter().copied()
     }
 
+    pub(super) fn has_writes(&self) -> bool {
+        self.active().filter_map(|to| self.all.get(to)).any(Flow::has_writes)
+    }
+
     /// A request for it waits in a lane.
     pub(super) fn activate(&mut self, to: Destination) {
         self.active.insert(to);

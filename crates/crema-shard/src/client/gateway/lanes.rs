@@ -485,6 +485,10 @@ impl Lanes {
         self.all.contains_key(&(requester, to))
     }
 
+    pub(super) fn holds_writes(&self) -> bool {
+        self.all.values().flat_map(|lane| &lane.held).any(|request| request.write)
+    }
+
     pub(super) fn in_flight(&self) -> usize {
         self.in_flight
     }

@@ -382,6 +382,11 @@ impl Gateway {
         self.lanes.in_flight()
     }
 
+    /// Whether a write is unanswered, or unknown and not settled.
+    pub(crate) fn has_writes(&self) -> bool {
+        self.lanes.holds_writes() || self.flows.has_writes() || !self.lanes.admission.unsettled.is_empty()
+    }
+
     /// Retries so far.
     pub(crate) fn retries(&self) -> u64 {
         self.flows.retries()

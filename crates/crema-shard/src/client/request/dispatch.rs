@@ -42,6 +42,8 @@ pub struct Dispatcher {
     map: SlotMap,
     /// Requests that were planned before this epoch may rely on other slots.
     changed_in: Epoch,
+    /// Writes that were permitted before this epoch have missed that the cluster is a standby.
+    standby_in: Epoch,
     /// Parts without a result. Only a request for one slot keeps the client's token.
     open: IdMap<(ConnId, Token), Part>,
     split_requests: IdMap<(ConnId, Token), SplitRequest>,
@@ -176,6 +178,16 @@ impl Dispatcher {
         self.cluster_version = version;
     }
 
+    /// The table of this epoch makes the cluster a standby.
+    pub(crate) fn note_standby(&mut self, epoch: Epoch) {
+        self.standby_in = epoch;
+    }
+
+    /// Whether a write has no result yet.
+    pub(crate) fn has_writes(&self) -> bool {
+        self.open.values().chain(self.held.values().flat_map(|held| &held.parts)).any(|part| part.request.write)
+    }
+
     /// The owners of the slots.
     pub fn map(&self) -> &SlotMap {
         &self.map
@@ -192,6 +204,9 @@ impl Dispatcher {
             self.chains.note_arrival(request.conn, request.token, follows);
         }
         let part = Part { request, number, role: Role::Request, shard: None };
+        if part.request.permitted_in < self.standby_in && part.request.write {
+            return self.refuse(part, Refusal::Standby);
+        }
         match self.held.get_mut(&part.request.conn) {
             Some(Held { parts, drains_for: Some(_), .. }) if part.request.planned_in >= self.changed_in => {
                 parts.push(part)

@@ -78,6 +78,7 @@ impl Request {
             room,
             deadline,
             planned_in: crate::ANY_EPOCH,
+            permitted_in: crate::ANY_EPOCH,
             is_ordered: false,
             follows: None,
         }

@@ -388,6 +388,7 @@ pub(super) fn refusal_text(refusal: Refusal) -> String {
             )
         }
         Refusal::NotReady => LOADING.into(),
+        Refusal::Standby => crate::message::standby::READ_ONLY.into(),
         Refusal::WrongShard => format::MOVING.into(),
         Refusal::CrossSlot => CROSSSLOT.into(),
         Refusal::TooLarge => format!(

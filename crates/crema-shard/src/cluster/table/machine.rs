@@ -82,7 +82,7 @@ pub enum MetaCommand {
         #[serde(deserialize_with = "bounded_vec::<_, _, MAX_REPLICAS>")]
         members: Vec<ReplicaId>,
     },
-    /// Removes departed nodes to make room for others.
+    /// Removes departed nodes: to make room for others, or because a new standby would wait for them.
     Forget {
         /// Nodes and their valid incarnations. Void unless [removable](MetaState::removable).
         #[serde(deserialize_with = "bounded_vec::<_, _, MAX_NODES>")]

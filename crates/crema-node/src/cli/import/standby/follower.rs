@@ -26,7 +26,6 @@ use crema_core::MonoTime;
 use crema_core::limits::MAX_REQUEST_BYTES;
 use crema_core::log::export::IMPORT_MARKER;
 use crema_core::operation::backup::MAX_PAUSE_MS;
-use crema_core::shard_state::waiters::LEASE_MS;
 use crema_shard::message::standby::Stage;
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -35,8 +34,6 @@ use std::time::Duration;
 const PAUSE: RangeInclusive<Duration> = Duration::from_millis(100)..=Duration::from_secs(5);
 /// The source keeps a feed for as long.
 const EXPIRY_LEASE: Duration = Duration::from_millis(MAX_PAUSE_MS);
-/// After this time, a shard with a leader has removed the waiters of a node that does not answer.
-const END_OF_WAITERS: Duration = Duration::from_millis(LEASE_MS * 3 / 2);
 /// How often the table gets the age of the copy.
 const REPORT_PERIOD: Duration = Duration::from_secs(5);
 /// A smaller transaction would be refused for the same reason.
@@ -225,11 +222,16 @@ impl Follower<'_> {
         }
         self.enter(Stage::Loads)?;
         if is_first {
-            // A stalled or lost node cannot end its blocked writes. They would take elements of the copy.
-            std::thread::sleep(END_OF_WAITERS);
+            // A second change of the table. A replica stores the commit of the first one only with a later entry.
+            self.take_over(Stage::Loads)?;
+            self.table.quiesce()?;
         }
         (import.cluster, import.is_replaying, self.expiry) = (self.table.writer(), true, None);
         import.flush()?;
+        if is_first {
+            // The flush has made the leaders apply all earlier entries, and those can add a waiter.
+            self.table.quiesce()?;
+        }
         self.expiry = Some(Pause::begin(self.table.writer(), EXPIRY_LEASE)?);
         let mut committer = Committer::new(self.table.writer(), marker::POSITION, Value::Nil)?;
         let mut commit = |batch: Batch, offset| {

@@ -1,11 +1,24 @@
 //! The entry of the standby in its cluster's table, as one program changes it.
 
+use super::LOOK;
 use crate::cli::HttpArgs;
 use crate::cli::import::tunnel;
+use crate::cli::text::say;
+use crate::clock;
 use crate::import::client::{Pipeline, Value};
 use crate::import::cluster::Cluster;
+use crate::import::input::invalid;
 use crate::import::{Done, failed};
+use crema_core::NodeId;
+use crema_core::shard_state::waiters::LEASE_MS;
 use crema_shard::message::standby::{Stage, Standby};
+use crema_shard::operator::name_nodes;
+use std::time::Duration;
+
+const HAS_CHANGED: &str = "another program has changed the standby";
+/// After this time, [`Table::quiesce`] names the nodes that it waits for. Until then, healthy nodes can still have the
+/// waiters of one that is down.
+const SILENT_WAIT: Duration = Duration::from_millis(LEASE_MS * 3 / 2);
 
 pub(super) struct Table {
     cluster: Cluster,
@@ -46,7 +59,29 @@ impl Table {
     pub(super) fn set(&mut self, stage: Stage, current_ms: u64) -> Done {
         match self.entry.map(|entry| self.replace(Standby { stage, current_ms, ..entry })).transpose()? {
             Some(true) => Ok(()),
-            _ => Err(failed("another program has changed the standby")),
+            _ => Err(failed(HAS_CHANGED)),
+        }
+    }
+
+    /// Returns when no earlier write or waiter of a client can take effect any more. The stage must be `Loads`.
+    pub(super) fn quiesce(&mut self) -> Done {
+        let (mut silent_since, own) = (Some(clock::mono()), self.entry);
+        loop {
+            let nodes = self.cluster.call(0, &[b"STANDBY", b"QUIESCE"], node_ids)?;
+            if nodes.is_empty() {
+                return Ok(());
+            }
+            if self.read()? != own {
+                return Err(failed(HAS_CHANGED));
+            }
+            if silent_since.take_if(|since| clock::mono().since(*since) >= SILENT_WAIT).is_some() {
+                say(format!(
+                    "The first copy waits for {}, which can still have writes of clients. See `crema status`. Start \
+                     each node that is down, or remove it with `crema voters remove`.",
+                    name_nodes(nodes.into_iter())
+                ));
+            }
+            std::thread::sleep(LOOK);
         }
     }
 
@@ -55,4 +90,10 @@ impl Table {
         let writer = self.entry.map_or(0, |entry| entry.writer).to_string();
         self.cluster.greeted(Pipeline::of(&[b"STANDBY", b"WRITE", writer.as_bytes()]))
     }
+}
+
+fn node_ids(reply: Value) -> std::io::Result<Vec<NodeId>> {
+    let id = |node| if let Value::Int(id) = node { Some(NodeId(id as u64)) } else { None };
+    let ids = if let Value::Array(nodes) = reply { nodes.into_iter().map(id).collect() } else { None };
+    ids.ok_or_else(|| invalid("the reply is no list of nodes"))
 }

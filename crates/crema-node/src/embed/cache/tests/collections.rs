@@ -54,3 +54,26 @@ async fn a_new_standby_refuses_a_waiting_worker_and_lets_readers_wait() {
     let entries = cache.stream::<String>("s").wait_read_after(crate::StreamId::ZERO, 1, Duration::from_millis(1)).await;
     assert_eq!(entries.map(|entries| entries.len()), Ok(0));
 }
+
+#[tokio::test]
+async fn a_standby_that_begins_to_load_ends_a_waiting_reader() {
+    use crema_shard::message::standby::{LOADING, Stage, Standby};
+    use tokio::io::AsyncWriteExt;
+
+    pace_clock();
+    let any_port = "127.0.0.1:0".parse().unwrap();
+    let cache = DistributedCache::new(CacheConfig::new(1, any_port).with_redis_addr(any_port)).await.unwrap();
+    let (stream, mut operator) = (
+        cache.stream::<String>("s"),
+        tokio::net::TcpStream::connect(super::handles::redis_addr(&cache)).await.unwrap(),
+    );
+    let demote = async {
+        // This write follows the registration of the reader.
+        cache.put("{s}other", "1").await.unwrap();
+        let standby = Standby { stage: Stage::Loads, writer: 1, current_ms: 0 };
+        operator.write_all(format!("STANDBY SET \"\" \"{standby}\"\r\n").as_bytes()).await.unwrap();
+    };
+    let read = stream.wait_read_after(crate::StreamId::ZERO, 1, Duration::MAX);
+    let (entries, ()) = in_time(async { tokio::join!(read, demote) }).await;
+    assert_eq!(entries.map(|entries| entries.len()), Err(CacheError::NotApplied { reason: LOADING.to_owned() }));
+}
