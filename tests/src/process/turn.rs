@@ -19,7 +19,7 @@ pub fn turn() -> Result<Turn> {
     take(FlockOperation::NonBlockingLockShared)
 }
 
-/// For a test that overloads the machine.
+/// For a test that overloads the machine, or whose requests must keep their deadlines.
 pub fn turn_alone() -> Result<Turn> {
     take(FlockOperation::NonBlockingLockExclusive)
 }

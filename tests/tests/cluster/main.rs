@@ -15,7 +15,7 @@ use crema_tests::process::expectations::*;
 use crema_tests::process::load::Load;
 use crema_tests::process::ports::{self, Use};
 use crema_tests::process::resp::{Client, Value};
-use crema_tests::process::{Failure, Keeps, NO_DEADLINE, Scratch, WITH_PARENT, eventually, http, turn};
+use crema_tests::process::{Failure, Keeps, NO_DEADLINE, Scratch, WITH_PARENT, eventually, http, turn, turn_alone};
 use rustix::process::Signal;
 use std::io::Write;
 use std::net::{Ipv4Addr, SocketAddr, TcpStream, UdpSocket};
@@ -341,7 +341,8 @@ fn a_start_with_wrong_settings_ends_with_code_2_and_one_sentence() {
 
 #[test]
 fn a_second_node_with_the_same_id_ends_with_an_error() {
-    let _turn = turn().unwrap();
+    // With NO_DEADLINE, a stall during the life of the second process would pass.
+    let _turn = turn_alone().unwrap();
     let mut cluster = Cluster::ready(3, SHARDS).unwrap();
     let mut first = client(&cluster, 1);
     expect(&mut first, "SET mine 1", Value::ok());

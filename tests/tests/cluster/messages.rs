@@ -3,7 +3,7 @@
 use super::{ALL_INVALIDATED, client, expect, shown};
 use crema_tests::process::cluster::Cluster;
 use crema_tests::process::resp::{Client, Value};
-use crema_tests::process::{Keeps, NO_DEADLINE, turn};
+use crema_tests::process::{Keeps, NO_DEADLINE, turn, turn_alone};
 
 fn array(items: &[&str]) -> Value {
     Value::Array(items.iter().map(Value::bulk).collect())
@@ -70,7 +70,7 @@ fn clients_of_all_nodes_hear_of_messages_and_changes() {
 #[test]
 fn a_subscriber_gets_all_notifications_of_a_large_command() {
     const KEYS: usize = 60_000;
-    let _turn = turn().unwrap();
+    let _turn = turn_alone().unwrap();
     let cluster = Cluster::ready_keeping(Keeps::Memory, 3, 1, &[NO_DEADLINE]).unwrap();
     let (keys, mut writer) = (Vec::from_iter((0..KEYS).map(|i| format!("session:{i}"))), client(&cluster, 1));
     expect(&mut writer, &format!("MSET {} 1", keys.join(" 1 ")), Value::ok());
