@@ -89,15 +89,15 @@ fn many_clients_that_ask_for_the_commands_cause_no_election() {
     let _turn = turn_alone().unwrap();
     let cluster = Cluster::ready_keeping(Keeps::Memory, 3, 4, &["--threads=1"]).unwrap();
     let terms = cluster.settled_terms(1).unwrap();
-    // The clients take turns, so each waits for nearly all work. Without the optimiser, that can exceed a minute.
-    let connect = |n: u64| Client::connect(cluster.addr(n % 3 + 1, Use::Redis), 5 * REPLY).unwrap();
-    let mut clients = Vec::from_iter((0..360).map(connect));
-    // No node can build this reply in advance. One alone must take far less time than an election.
+    let mut clients = Vec::from_iter((0..360).map(|n| client(&cluster, n % 3 + 1)));
+    // No node can build this reply in advance. One alone must take far less time than an election, also without the optimiser.
     let docs = [words(&["COMMAND", "DOCS"]), vec!["client".to_owned(); 50]].concat();
-    let commands = pipeline([words(&["COMMAND"]), docs.clone(), docs.clone(), docs.clone(), docs]);
-    clients.iter_mut().for_each(|client| client.send(&commands).unwrap());
-    for client in &mut clients {
-        assert!((0..5).all(|_| matches!(client.read().unwrap(), Value::Array(_))));
+    let commands = pipeline([words(&["COMMAND"]), docs]);
+    for _burst in 0..4 {
+        clients.iter_mut().for_each(|client| client.send(&commands).unwrap());
+        for client in &mut clients {
+            assert!((0..2).all(|_| matches!(client.read().unwrap(), Value::Array(_))));
+        }
     }
     assert_eq!(cluster.settled_terms(1).unwrap(), terms);
 }
