@@ -31,22 +31,33 @@ fn find() -> Result<PathBuf> {
     if let Some(deps) = exe.parent().filter(|dir| dir.ends_with("deps")) {
         return Ok(deps.with_file_name("crema-under-test"));
     }
-    let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let manifest = Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join("Cargo.toml");
-    let output = Command::new(&cargo)
+    let output = cargo()
         // Only this package: a build of the whole workspace would include the mutants.
         .args(["build", "-p", "crema-node", "--bin", "crema", "--message-format", "json-render-diagnostics"])
         .args(["--profile", &profile(), "--manifest-path"])
         .arg(&manifest)
         .stdin(Stdio::null())
         .output()
-        .context(format!("starting {}", cargo.display()))?;
+        .context("starting cargo")?;
     if !output.status.success() {
         let text = String::from_utf8_lossy(&output.stderr).into_owned();
         return Err(Failure::new(format!("could not build crema:\n{}", super::scratch::tail(&text, 40))));
     }
     executable_in(&String::from_utf8_lossy(&output.stdout))
         .ok_or_else(|| Failure::new("cargo built crema but did not report its path"))
+}
+
+/// Cargo as a shell would start it. `cargo run` and `cargo test` set variables that describe their package. The build script
+/// of ring watches them, so with them each cargo would build again what the other has built.
+pub(crate) fn cargo() -> Command {
+    let mut cargo = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
+    for (name, _) in std::env::vars_os() {
+        if name.to_str().is_some_and(|name| name.starts_with("CARGO_PKG") || name.starts_with("CARGO_MANIFEST")) {
+            cargo.env_remove(name);
+        }
+    }
+    cargo
 }
 
 fn executable_in(messages: &str) -> Option<PathBuf> {
@@ -78,6 +89,16 @@ mod tests {
     fn the_directory_gives_the_profile() {
         assert_eq!(profile_of(Path::new("/t/debug/crema-benches")), "dev");
         assert_eq!(profile_of(Path::new("/t/x86_64/release/crema-benches")), "release");
+    }
+
+    #[test]
+    fn cargo_does_not_inherit_the_variables_of_this_package() {
+        let cargo = cargo();
+        for name in ["CARGO_PKG_NAME", "CARGO_PKG_VERSION_MINOR", "CARGO_MANIFEST_DIR"] {
+            let inherited =
+                std::env::var_os(name).is_some() && !cargo.get_envs().any(|set| set == (name.as_ref(), None));
+            assert!(!inherited, "{name}");
+        }
     }
 
     #[test]

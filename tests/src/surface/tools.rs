@@ -1,5 +1,6 @@
 //! Runs cargo, git and rustc in the checkout.
 
+use crate::process::binary;
 use serde_json::Value;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -17,14 +18,7 @@ pub(super) fn output(command: &mut Command) -> Result<String, String> {
 
 /// Returns cargo's JSON messages. The flags are those of `.ci/run`, so that cargo builds nothing twice.
 pub(super) fn cargo(args: &str) -> Result<Vec<Value>, String> {
-    let mut cargo = Command::new("cargo");
-    // `cargo run` sets these variables, and build scripts that watch them would run again.
-    for (name, _) in
-        std::env::vars().filter(|(name, _)| name.starts_with("CARGO_PKG") || name.starts_with("CARGO_MANIFEST"))
-    {
-        cargo.env_remove(name);
-    }
-    let text = output(cargo.args(args.split(' ')).arg("--locked").env("RUSTDOCFLAGS", "-D warnings"))?;
+    let text = output(binary::cargo().args(args.split(' ')).arg("--locked").env("RUSTDOCFLAGS", "-D warnings"))?;
     Ok(text.lines().filter_map(|line| serde_json::from_str(line).ok()).collect())
 }
 
