@@ -302,6 +302,8 @@ pub struct Follows {
     pub oldest_open: Token,
     /// Otherwise it depends only on the writes at its own shard.
     pub in_all_shards: bool,
+    /// The chain of its connection. The write names it if a split makes it a cross-shard request.
+    pub chain: u64,
 }
 
 /// See [`ClientRequest::planned_in`] and [`ClientRequest::permitted_in`].

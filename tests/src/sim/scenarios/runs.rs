@@ -44,7 +44,12 @@ impl Scenario {
     }
 
     pub(super) fn begin_any_run(&mut self, node: NodeId, text: &str, widens: bool) -> Sent {
-        let (conn, view) = (self.world.connect(), self.world.host(node).unwrap().view());
+        let conn = self.world.connect();
+        self.send_run(node, conn, text, widens)
+    }
+
+    fn send_run(&mut self, node: NodeId, conn: ConnId, text: &str, widens: bool) -> Sent {
+        let view = self.world.host(node).unwrap().view();
         let routing = Routing { pipeline: Pipeline { widens, chain: None }, ..Routing::new(&view) };
         let Planned { request, reply } = run_of(routing, conn, text);
         let token = self.world.enter(node, conn, request, ReadLevel::Linearizable, PATIENCE).unwrap();
@@ -125,6 +130,41 @@ fn the_rest_of_a_run_follows_its_keys_through_a_split() {
         assert!(!s.answers.contains_key(&sent.1), "the run has not met the split");
         s.text_of(sent) == replies
     });
+}
+
+/// One connection sends these runs before its node knows of a split. Each round trip takes 100 ms. Returns the replies, and
+/// their time in ms.
+fn behind_a_split(runs: &[String]) -> (String, u64) {
+    let mut s = Scenario::with_options(Options::default(), |world| world.worker = run_job);
+    let leader = s.leader();
+    let gateway = s.others(leader).into_iter().find(|node| s.world.leader(ShardId::META) != Some(*node)).unwrap();
+    s.expect(gateway, "k", set("v"), Reply::Ok);
+    let slow = s.others(gateway).map(|from| ((from, gateway), 100 * MS));
+    s.world.conditions.lags.extend(slow);
+    s.world.reshape(leader, Change::Split(SHARD, Slot(8_192)));
+    s.wait(1_000, "the split", |w| w.host(leader).unwrap().view().shards.len() == 2);
+    assert_eq!(s.world.host(gateway).unwrap().view().shards.len(), 1);
+    let (began, conn) = (s.world.now(), s.world.connect());
+    let sent = Vec::from_iter(runs.iter().map(|run| s.send_run(gateway, conn, run, false)));
+    s.wait(60_000, "the replies", |w| w.unanswered() == 0);
+    let took = (s.world.now() - began) / MS;
+    (Vec::from_iter(sent.into_iter().map(|sent| s.text_of(sent))).join(" "), took)
+}
+
+#[test]
+fn runs_that_a_split_has_separated_need_few_round_trips() {
+    let (commands, replies) = counting(60);
+    let (text, took) = behind_a_split(&[commands, "mset a 1 b 2; rename a c; incr c; get b".into()]);
+    assert_eq!(text, format!("{replies} +OK +OK :2 $1 2"));
+    assert!(took < 1_000, "{took} ms");
+}
+
+#[test]
+fn scripts_that_a_split_has_separated_may_take_longer_than_their_deadline() {
+    let both = ["a", "b"].map(|key| format!("eval return(redis.call('incr',KEYS[1])) 1 {key}")).join("; ");
+    let (text, took) = behind_a_split(&vec![both; 40]);
+    assert_eq!(text, Vec::from_iter((1..=40).map(|n| format!(":{n} :{n}"))).join(" "));
+    assert!(Duration::from_millis(took) > PATIENCE, "{took} ms");
 }
 
 #[test]

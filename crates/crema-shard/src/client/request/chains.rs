@@ -94,7 +94,7 @@ mod tests {
     const CONN: ConnId = ConnId(1);
 
     fn write(token: u64, oldest_open: u64, shard: u32, in_all_shards: bool) -> Member {
-        let follows = Follows { oldest_open: Token(oldest_open), in_all_shards };
+        let follows = Follows { oldest_open: Token(oldest_open), in_all_shards, chain: 0 };
         Member { conn: CONN, token: Token(token), rank: token, follows, shard: Some(ShardId(shard)) }
     }
 

@@ -5,11 +5,8 @@
 //!                ^                                 \--WrongShard--\
 //!                \---- in order, when its other parts have ended <-- held
 //! ```
-//!
-//! **Order.** A shard executes the parts of a connection in order. When slots move, earlier parts may come back. So
-//! the connection's new requests are held until all open parts have a result, and then follow those that came back.
-//! Parts that were planned before the move go to one shard at a time, and become cross-shard requests if they are atomic.
-//! A held run of one shard falls apart into its commands, because they may belong to different shards now.
+
+mod held;
 
 use super::chains::{Chains, Member};
 use super::known_entries::KnownEntries;
@@ -27,14 +24,15 @@ use crate::slot_map::SlotMap;
 use bytes::Bytes;
 use crema_core::limits::SINGLE_ENTRY_OPS;
 use crema_core::mutant::{Mutant, planted};
-use crema_core::operation::blocking::Block;
 use crema_core::operation::cross_shard::CrossShard;
 use crema_core::search::{OpenSearches, Rounds};
 use crema_core::slots_of;
-use crema_core::{Epoch, IdMap, MonoTime, Op, OpsRef, Reply, Run, ShardId, Slot, SlotRange, encode_ops};
+use crema_core::{Epoch, IdMap, MonoTime, OpsRef, Reply, Run, ShardId, Slot, SlotRange, encode_ops};
+use held::Held;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::num::NonZeroU64;
 use std::sync::Arc;
+use std::time::Duration;
 
 /// See the module documentation.
 #[derive(Debug, Default)]
@@ -63,7 +61,7 @@ pub struct Dispatcher {
     known: KnownEntries,
     /// See [`Dispatcher::take_unknown`].
     unknown: Vec<ConnId>,
-    /// For [`crate::Effects::postponed`]: the deadlines that replies to parts have moved.
+    /// For [`crate::Effects::postponed`]: the deadlines that replies to parts, or moves of slots, have renewed.
     pub(crate) renewed: Vec<(ConnId, MonoTime)>,
 }
 
@@ -80,6 +78,8 @@ pub enum Routed {
 #[derive(Debug)]
 struct Part {
     request: ClientRequest,
+    /// The time that the request had when it arrived.
+    patience: Duration,
     /// Orders the parts of a connection.
     number: u64,
     role: Role,
@@ -97,25 +97,6 @@ enum Role {
     Atomic,
     /// A step of a scan, in the shard with these slots.
     Step(SlotRange),
-}
-
-/// The parts of a connection that wait for a route.
-#[derive(Debug, Default)]
-struct Held {
-    parts: Vec<Part>,
-    /// Whether a route may have changed since the first refusal.
-    is_due: bool,
-    /// The ticks that are left, if the parts have a route, and only wait for [`Dispatcher::drain`].
-    drains_for: Option<u32>,
-}
-
-/// Enough for a transaction between zones.
-const DRAIN_TICKS: u32 = 8;
-
-impl Held {
-    fn due() -> Held {
-        Held { is_due: true, ..Held::default() }
-    }
 }
 
 impl Dispatcher {
@@ -143,10 +124,14 @@ impl Dispatcher {
     fn note_change(&mut self, epoch: Epoch) {
         self.changed_in = epoch;
         self.chains.forget_shards();
-        self.open.values_mut().for_each(|part| part.shard = None);
-        self.open.keys().for_each(|(conn, _)| _ = self.held.entry(*conn).or_default());
+        for ((conn, _), part) in &mut self.open {
+            part.shard = None;
+            // This deadline counts only if the part comes back.
+            self.renewed.push((*conn, part.renew(self.now)));
+            self.held.entry(*conn).or_default();
+        }
         Vec::from_iter(self.held.keys().copied()).into_iter().for_each(|conn| self.end_drain(conn));
-        self.held.values_mut().for_each(|held| held.is_due = true);
+        self.held.values_mut().for_each(Held::note_move);
     }
 
     /// Takes the new deadlines of connections that wait for long work, sorted by connection.
@@ -203,7 +188,8 @@ impl Dispatcher {
         if let Some(follows) = request.follows.filter(|_| !self.chains.are_whole()) {
             self.chains.note_arrival(request.conn, request.token, follows);
         }
-        let part = Part { request, number, role: Role::Request, shard: None };
+        let patience = request.deadline.since(self.now);
+        let part = Part { request, patience, number, role: Role::Request, shard: None };
         if part.request.permitted_in < self.standby_in && part.request.write {
             return self.refuse(part, Refusal::Standby);
         }
@@ -259,6 +245,9 @@ impl Dispatcher {
         let mut parts = Vec::new();
         let mut close = |done: &Completion| {
             let part = self.open.remove(&(done.conn, done.token))?;
+            if let Some(held) = self.held.get_mut(&done.conn) {
+                held.has_progressed |= is_progress(&done.result);
+            }
             if done.result.breaks_chain() {
                 part.in_chain().into_iter().for_each(|write| self.chains.note_drop(write));
                 if *last_of(&done.result) == ClientResult::Unknown
@@ -301,17 +290,6 @@ impl Dispatcher {
         std::mem::take(&mut self.unknown)
     }
 
-    /// The connection's next requests wait until its open ones have their results, but only for some ticks.
-    pub(crate) fn drain(&mut self, conn: ConnId) {
-        self.held.entry(conn).or_insert(Held { drains_for: Some(DRAIN_TICKS), ..Held::due() });
-    }
-
-    /// Its parts wait for a route from now on, so each command of a run needs its own.
-    fn end_drain(&mut self, conn: ConnId) {
-        let Some(held) = self.held.get_mut(&conn).filter(|held| held.drains_for.is_some()) else { return };
-        std::mem::take(held).parts.into_iter().for_each(|part| self.hold(part, Vec::new()));
-    }
-
     /// Appends the finished requests.
     pub fn take_done(&mut self, completions: &mut Vec<Completion>) {
         move_all(&mut self.done, completions);
@@ -322,21 +300,7 @@ impl Dispatcher {
         if has_spare_room(self.open.len(), self.open.capacity()) {
             self.open.shrink_to(2 * self.open.len());
         }
-        let mut routable = Vec::new();
-        self.held.retain(|_, held| {
-            let Some(ticks) = &mut held.drains_for else { return true };
-            *ticks -= 1;
-            let goes_on = *ticks > 0 && held.parts.iter().all(|part| part.request.deadline > now);
-            routable.extend(held.parts.extract_if(.., |_| !goes_on));
-            goes_on
-        });
-        routable.into_iter().for_each(|part| self.route(part));
-        let mut late = Vec::new();
-        for held in self.held.values_mut() {
-            held.is_due = true;
-            late.extend(held.parts.extract_if(.., |part| part.request.deadline <= now));
-        }
-        late.into_iter().for_each(|part| self.refuse(part, Refusal::WrongShard));
+        self.tick_held(now);
     }
 
     /// Ends the searches whose `TIMEOUT` is over. Returns the open reads of all such searches, which need no result.
@@ -379,79 +343,6 @@ impl Dispatcher {
         self.split_requests.retain(|(of, _), _| *of != conn);
         self.held.remove(&conn);
         self.chains.forget(conn);
-    }
-
-    /// Lets a part wait for its route. `executed` are the replies of the first commands of a run.
-    fn hold(&mut self, part: Part, mut executed: Vec<Reply>) {
-        self.end_drain(part.request.conn);
-        let held = &mut self.held.entry(part.request.conn).or_default().parts;
-        let spans = CrossShard::uses_cross_shard_session(&part.request.ops);
-        // Any coordinator takes a whole run that spans shards.
-        let falls_apart = matches!(part.role, Role::Request) && !(spans && executed.is_empty());
-        let run = Run::within(&part.request.ops).filter(|_| falls_apart);
-        let Some(run) = run else { return held.push(part) };
-        if planted(Mutant::SplitRepeatsRun) {
-            executed.clear();
-        }
-        for ((op, encoded), position) in run.commands_and_scripts().zip(0..).skip(executed.len()) {
-            let slot = op.and_then(|op| op.slot()).unwrap_or_default();
-            let ops = match op {
-                Some(Op::Message(_)) => Run { count: 1, growth: 0, has_messages: true, ops: encoded }.request(),
-                _ => [&[1], encoded].concat().into(),
-            };
-            let ops = CrossShard::rewrap(&part.request.ops, ops);
-            let role = if run.count == 1 { Role::Request } else { Role::Share(vec![position]) };
-            let mut command = part.next(Target::Slot(slot), ops, role);
-            (command.number, command.request.write) =
-                (part.number + u64::from(position), spans || op.is_some_and(|op| op.is_write()));
-            held.push(command);
-        }
-        if run.count > 1 {
-            let mut split_request = SplitRequest::new(Kind::Run, run.count as usize);
-            split_request.open = run.count as usize - executed.len();
-            split_request.replies.splice(..executed.len(), executed);
-            self.split_requests.insert(part.id(), split_request);
-        }
-    }
-
-    fn release_held(&mut self) {
-        // A part waits for all open ones, except for later blocking commands: they may wait for its effect.
-        let mut first_open = BTreeMap::new();
-        for ((conn, _), part) in self.open.iter().filter(|((conn, _), _)| self.held.contains_key(conn)) {
-            let number =
-                if Block::of_request(CrossShard::inner(&part.request.ops)).is_some() { part.number } else { 0 };
-            first_open.entry(*conn).and_modify(|first: &mut u64| *first = number.min(*first)).or_insert(number);
-        }
-        let (mut parts, mut stopped) = (Vec::new(), BTreeSet::new());
-        self.held.retain(|conn, held| {
-            let first = first_open.get(conn);
-            if held.is_due {
-                parts.extend(held.parts.extract_if(.., |part| first.is_none_or(|first| part.number < *first)));
-            }
-            !held.is_due || first.is_some()
-        });
-        parts.sort_by_key(|part| part.number);
-        // By connection: the shard of its last outdated part, or `None` for several.
-        let mut last: BTreeMap<ConnId, Option<Destination>> = BTreeMap::new();
-        for mut part in parts {
-            let (conn, is_outdated) = (part.request.conn, part.request.planned_in < self.changed_in);
-            if let Some(held) = self.held.get_mut(&conn).filter(|_| stopped.contains(&conn)) {
-                held.parts.push(part);
-                continue;
-            }
-            if !split::keep_together(&self.map, &mut part.request, is_outdated) {
-                self.refuse(part, Refusal::CrossSlot);
-                continue;
-            }
-            let shard = split::only_shard(&self.map, &part.request);
-            let before = is_outdated.then(|| last.insert(conn, shard)).flatten();
-            if before.is_some_and(|before| before.is_none() || before != shard) && !planted(Mutant::NewRouteOvertakes) {
-                stopped.insert(conn);
-                self.held.entry(conn).or_insert(Held::due()).parts.push(part);
-            } else {
-                self.route(part);
-            }
-        }
     }
 
     fn route(&mut self, part: Part) {
@@ -650,7 +541,7 @@ impl Dispatcher {
         account: impl Fn(ConnId) -> Option<&'a Arc<Account>>,
     ) {
         match (&part.role, &done.result) {
-            (_, ClientResult::NotApplied(Refusal::WrongShard)) => return self.hold(part, Vec::new()),
+            (_, ClientResult::NotApplied(Refusal::WrongShard)) => return self.take_back(part, Vec::new()),
             (_, ClientResult::Mixed(results)) if has_moved(&done.result) && done.result.breaks_chain() => {
                 let refused = ClientResult::NotApplied(Refusal::AfterFailure);
                 done.result = ClientResult::Mixed(
@@ -661,7 +552,7 @@ impl Dispatcher {
                 let reply = |result: &ClientResult| {
                     if let ClientResult::Reply(reply) = result { Some(reply.clone()) } else { None }
                 };
-                return self.hold(part, results.iter().map_while(reply).collect());
+                return self.take_back(part, results.iter().map_while(reply).collect());
             }
             // The client has counted the room of one step, but a scan keeps the replies of many.
             (Role::Step(_), ClientResult::Reply(reply)) => {
@@ -682,9 +573,7 @@ impl Dispatcher {
         if let Some(split_request) = self.split_requests.get_mut(&part.id()) {
             let renewed = self.now.after(split_request.patience);
             // Most requests end sooner, and their connections need to hear nothing.
-            if matches!(&done.result, ClientResult::Reply(reply) if !reply.is_drop())
-                && renewed.since(split_request.postponed) >= split_request.patience / 8
-            {
+            if is_progress(&done.result) && renewed.since(split_request.postponed) >= split_request.patience / 8 {
                 split_request.postponed = renewed;
                 self.renewed.push((done.conn, renewed));
             }
@@ -762,6 +651,11 @@ impl Dispatcher {
     }
 }
 
+/// Whether a shard has executed the part.
+fn is_progress(result: &ClientResult) -> bool {
+    matches!(result, ClientResult::Reply(reply) if !reply.is_drop())
+}
+
 /// Whether a part must be routed again, or the rest of a run.
 #[inline]
 fn has_moved(result: &ClientResult) -> bool {
@@ -798,6 +692,12 @@ impl Part {
         Some(Member { conn, token, rank: self.number, follows: follows.filter(|_| write)?, shard: self.shard })
     }
 
+    /// Lets its time begin again, and returns its deadline.
+    fn renew(&mut self, now: MonoTime) -> MonoTime {
+        self.request.deadline = self.request.deadline.max(now.after(self.patience));
+        self.request.deadline
+    }
+
     /// Of its request.
     fn id(&self) -> (ConnId, Token) {
         (self.request.conn, self.request.token)
@@ -805,6 +705,6 @@ impl Part {
 
     /// Another part of the same request.
     fn next(&self, target: Target, ops: Bytes, role: Role) -> Part {
-        Part { request: ClientRequest { target, ops, ..self.request }, number: self.number, role, shard: None }
+        Part { request: ClientRequest { target, ops, ..self.request }, role, shard: None, ..*self }
     }
 }

@@ -219,8 +219,9 @@ impl Order {
 
     /// For a request that leaves now. `oldest_open` may be its own token.
     #[inline]
-    pub(super) fn follows(rule: Rule, load: Load, oldest_open: Token) -> Option<Follows> {
-        load.write.then(|| Follows { oldest_open, in_all_shards: OrderKey::depends_on_all_shards(load, rule) })
+    pub(super) fn follows(&self, rule: Rule, load: Load, oldest_open: Token) -> Option<Follows> {
+        let chain = self.chain;
+        load.write.then(|| Follows { oldest_open, in_all_shards: OrderKey::depends_on_all_shards(load, rule), chain })
     }
 
     fn shard_of(load: Load, epoch: Epoch) -> Option<(ShardId, Epoch)> {

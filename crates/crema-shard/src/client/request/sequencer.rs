@@ -244,7 +244,8 @@ impl Sequencer {
             self.delayed.push(shard, request);
         } else {
             self.delayed.send_before(load.to, request.planned_in, &mut self.outgoing);
-            let follows = self.requests.front().and_then(|oldest| Order::follows(rule, load, oldest.token));
+            let follows =
+                self.requests.front().and_then(|oldest| self.between_shards.follows(rule, load, oldest.token));
             self.outgoing.push(ClientRequest { is_ordered: rule == Rule::Strict, follows, ..request });
         }
     }

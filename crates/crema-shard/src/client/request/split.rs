@@ -6,7 +6,7 @@ use crate::input::Target;
 use crate::slot_map::SlotMap;
 use bytes::Bytes;
 use crema_core::limits::SINGLE_ENTRY_OPS;
-use crema_core::operation::cross_shard::CrossShard;
+use crema_core::operation::cross_shard::{CrossShard, Link};
 use crema_core::{Op, OpsRef, Run, ShardId, SlotRange, join_ops};
 
 /// What one shard gets.
@@ -63,12 +63,13 @@ pub(super) fn only_shard(map: &SlotMap, request: &ClientRequest) -> Option<Desti
     }
 }
 
-/// Makes an atomic request cross-shard, if a split has separated its keys. Returns `false` if that is not possible.
+/// Makes an atomic request or a run cross-shard, if a split has separated its keys. Returns `false` if that is not possible.
 ///
 /// An outdated request for keys may have been atomic only because they were in one shard.
 pub(super) fn keep_together(map: &SlotMap, request: &mut ClientRequest, is_outdated: bool) -> bool {
-    // A held run has one command, without keys.
-    if Run::of_request(&request.ops).is_some() {
+    let run = Run::of_request(&request.ops);
+    // A held run of one command is a message, which has no keys.
+    if run.is_some_and(|run| run.count == 1) {
         return true;
     }
     let inner = CrossShard::inner(&request.ops);
@@ -91,13 +92,18 @@ pub(super) fn keep_together(map: &SlotMap, request: &mut ClientRequest, is_outda
     let is_here = |op: Op<'_>| {
         is_step(op) || op.extent().all(|slots| range.covers(slots)) && !(is_outdated && op.has_undeclared_keys())
     };
-    let coordinator = match ops.iter().all(is_here) {
+    let is_all_here = match run {
+        Some(run) => run.commands().filter_map(|(op, _)| op).all(is_here),
+        None => ops.iter().all(is_here),
+    };
+    let coordinator = match is_all_here {
         // In a cluster of one shard, a script has not needed the right to reach others.
         true if is_outdated && ops.iter().any(|op| matches!(op, Op::RunScript(_))) => Some(slot),
         true => return true,
         false => None,
     };
-    let cross_shard = CrossShard { coordinator, ..CrossShard::of(inner) }.request();
+    let chain = request.follows.filter(|_| coordinator.is_none()).map(|follows| follows.chain);
+    let cross_shard = CrossShard { coordinator, link: chain.map_or(Link::None, Link::Dependent), ops: inner }.request();
     let Some(cross_shard) = cross_shard.ok().filter(|cross_shard| OpsRef::parse(cross_shard).is_ok()) else {
         return !is_atomic || coordinator.is_some();
     };

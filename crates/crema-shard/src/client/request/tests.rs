@@ -3,7 +3,10 @@
 use super::order::Order;
 use super::*;
 use crate::compat::script_messages::put_script_message;
-use crate::{ClientResult, Completion, ConnId, Destination, Ledger, Refusal, RoutingView, ShardRoute, SlotMap, Token};
+use crate::{
+    ClientRequest, ClientResult, Completion, ConnId, Destination, Ledger, Refusal, RoutingView, ShardRoute, SlotMap,
+    Token,
+};
 use bytes::{Bytes, BytesMut};
 use crema_core::command::{Caller, OwnedArgs, prepare};
 use crema_core::resp::encode::{self, Proto};
@@ -11,6 +14,7 @@ use crema_core::{MonoTime, Op, OpError, OpsRef, Reply, ShardId, SlotRange, Term}
 use std::sync::Arc;
 
 mod cross_shard;
+mod moved_slots;
 mod order;
 mod sequencer;
 
@@ -31,13 +35,16 @@ struct Part {
     to: Option<Destination>,
     write: bool,
     ops: Bytes,
+    deadline: MonoTime,
 }
 
 impl Part {
     fn of(routed: Routed) -> Part {
         match routed {
-            Routed::ToShard(r) => Part { token: r.token, to: Some(r.to), write: r.write, ops: r.ops },
-            Routed::ToNodes(r) => Part { token: r.token, to: None, write: r.write, ops: r.ops },
+            Routed::ToShard(r) => {
+                Part { token: r.token, to: Some(r.to), write: r.write, ops: r.ops, deadline: r.deadline }
+            }
+            Routed::ToNodes(r) => Part { token: r.token, to: None, write: r.write, ops: r.ops, deadline: r.deadline },
         }
     }
 }
@@ -105,8 +112,12 @@ impl Rig {
     }
 
     fn send(&mut self, text: &str) -> Vec<Part> {
+        self.send_with(text, |request| request)
+    }
+
+    fn send_with(&mut self, text: &str, change: impl FnOnce(ClientRequest) -> ClientRequest) -> Vec<Part> {
         let Planned { request, reply } = self.plan(text);
-        self.dispatcher.submit(request.of(ConnId(1), Token(self.replies.len() as u64), 0, DEADLINE));
+        self.dispatcher.submit(change(request.of(ConnId(1), Token(self.replies.len() as u64), 0, DEADLINE)));
         self.replies.push(reply);
         self.poll(Vec::new())
     }
@@ -116,6 +127,7 @@ impl Rig {
     }
 
     fn tick(&mut self, now: MonoTime) -> Vec<Part> {
+        self.dispatcher.set_time(now);
         self.dispatcher.tick(now);
         self.poll(Vec::new())
     }
@@ -308,7 +320,7 @@ fn a_refused_request_does_not_wait_for_later_ones_and_is_not_overtaken() {
 fn a_flush_of_the_only_shard_stays_atomic_after_its_split() {
     let mut rig = Rig::new(&ONE);
     let request = rig.plan("flushall").request.of(ConnId(1), Token(0), 0, DEADLINE);
-    rig.dispatcher.submit(crate::ClientRequest { planned_in: crema_core::Epoch(2), ..request });
+    rig.dispatcher.submit(ClientRequest { planned_in: crema_core::Epoch(2), ..request });
     let part = rig.poll(Vec::new()).remove(0);
     rig.place(&THREE);
     assert_eq!(

@@ -1,7 +1,6 @@
 //! When the requests of a connection leave, and which reads it answers itself.
 
 use super::*;
-use crate::ClientRequest;
 use crema_core::Epoch;
 use std::collections::BTreeMap;
 use std::time::Duration;
