@@ -154,8 +154,8 @@ fn behind_a_split(runs: &[String]) -> (String, u64) {
 #[test]
 fn runs_that_a_split_has_separated_need_few_round_trips() {
     let (commands, replies) = counting(60);
-    let (text, took) = behind_a_split(&[commands, "mset a 1 b 2; rename a c; incr c; get b".into()]);
-    assert_eq!(text, format!("{replies} +OK +OK :2 $1 2"));
+    let (text, took) = behind_a_split(&[commands, "mset a 1 b 2; rename a c; publish news x; incr c; get b".into()]);
+    assert_eq!(text, format!("{replies} +OK +OK :0 :2 $1 2"));
     assert!(took < 1_000, "{took} ms");
 }
 

@@ -126,7 +126,7 @@ impl Dispatcher {
         self.chains.forget_shards();
         for ((conn, _), part) in &mut self.open {
             part.shard = None;
-            // This deadline counts only if the part comes back.
+            // For the case that the part comes back. Until then, the gateway keeps the old deadline.
             self.renewed.push((*conn, part.renew(self.now)));
             self.held.entry(*conn).or_default();
         }
@@ -245,8 +245,8 @@ impl Dispatcher {
         let mut parts = Vec::new();
         let mut close = |done: &Completion| {
             let part = self.open.remove(&(done.conn, done.token))?;
-            if let Some(held) = self.held.get_mut(&done.conn) {
-                held.has_progressed |= is_progress(&done.result);
+            if let Some(held) = self.held.get_mut(&done.conn).filter(|_| is_progress(&done.result)) {
+                held.note_reply(part.number);
             }
             if done.result.breaks_chain() {
                 part.in_chain().into_iter().for_each(|write| self.chains.note_drop(write));

@@ -68,7 +68,7 @@ pub(super) fn only_shard(map: &SlotMap, request: &ClientRequest) -> Option<Desti
 /// An outdated request for keys may have been atomic only because they were in one shard.
 pub(super) fn keep_together(map: &SlotMap, request: &mut ClientRequest, is_outdated: bool) -> bool {
     let run = Run::of_request(&request.ops);
-    // A held run of one command is a message, which has no keys.
+    // The dispatcher holds a single command as a run only if it is a message, which has no keys.
     if run.is_some_and(|run| run.count == 1) {
         return true;
     }

@@ -4,8 +4,8 @@
 //! the connection's new requests are held until all open parts have a result, and then follow those that came back.
 //! *Outdated* parts were planned before the move. They go to one destination at a time, and all others wait for them.
 //!
-//! **Time.** That can take many round trips. So the time of a held part begins again with each reply to its connection,
-//! and with each move.
+//! **Time.** That can take many round trips. So the time of a held part begins again with each move, and with each
+//! reply to an earlier part of its connection. Replies to later parts could go on for ever.
 
 use super::{Dispatcher, Part, Role};
 use crate::client::request::split;
@@ -26,9 +26,9 @@ pub(super) struct Held {
     /// Whether a route may have changed since the first refusal.
     is_due: bool,
     /// Whether its open parts have taken the present routes. If one comes back, the same route would fail again.
-    has_left: bool,
-    /// Whether its connection has got a reply since the last [`Dispatcher::release_held`].
-    pub(super) has_progressed: bool,
+    has_tried_routes: bool,
+    /// The next [`Dispatcher::release_held`] renews the deadlines of the parts from this number on.
+    renews_from: Option<u64>,
     /// The ticks that are left, if the parts have a route, and only wait for [`Dispatcher::drain`].
     pub(super) drains_for: Option<u32>,
 }
@@ -41,13 +41,13 @@ impl Held {
         Held { is_due: true, ..Held::default() }
     }
 
-    /// For the parts behind those that have just left.
-    fn behind() -> Held {
-        Held { has_left: true, ..Held::due() }
+    /// A shard has executed the part with this number.
+    pub(super) fn note_reply(&mut self, number: u64) {
+        self.renews_from = Some(self.renews_from.map_or(number, |first| first.min(number)));
     }
 
     pub(super) fn note_move(&mut self) {
-        (self.is_due, self.has_left, self.has_progressed) = (true, false, true);
+        (self.is_due, self.has_tried_routes, self.renews_from) = (true, false, Some(0));
     }
 }
 
@@ -84,7 +84,7 @@ impl Dispatcher {
 
     /// Holds a part that its shard has refused. `executed` are the replies of the first commands of a run.
     pub(super) fn take_back(&mut self, part: Part, executed: Vec<Reply>) {
-        self.held.entry(part.request.conn).and_modify(|held| held.is_due &= !held.has_left);
+        self.held.entry(part.request.conn).and_modify(|held| held.is_due &= !held.has_tried_routes);
         self.hold(part, executed);
     }
 
@@ -93,7 +93,8 @@ impl Dispatcher {
         self.end_drain(part.request.conn);
         let held = &mut self.held.entry(part.request.conn).or_default().parts;
         let spans = CrossShard::uses_cross_shard_session(&part.request.ops);
-        // Any coordinator takes a whole run that spans shards. Otherwise each command needs its own route.
+        // Any coordinator takes a whole run that spans shards, and `keep_together` can make a run span them. Before this
+        // version, such a run had no messages. Each command of any other run needs its own route.
         let can_span = |run: &Run<'_>| run.count > 1 && !run.has_scripts() && self.cluster_version >= FULL_RUN_VERSION;
         let stays_whole = |run: &Run<'_>| executed.is_empty() && (spans || can_span(run));
         let run = Run::within(&part.request.ops).filter(|run| matches!(part.role, Role::Request) && !stays_whole(run));
@@ -125,8 +126,9 @@ impl Dispatcher {
     /// Routes the parts whose turn has come.
     pub(super) fn release_held(&mut self) {
         for (conn, held) in &mut self.held {
-            if std::mem::take(&mut held.has_progressed) {
-                let latest = held.parts.iter_mut().map(|part| part.renew(self.now)).max();
+            if let Some(first) = held.renews_from.take() {
+                let later = held.parts.iter_mut().filter(|part| part.number >= first);
+                let latest = later.map(|part| part.renew(self.now)).max();
                 self.renewed.extend(latest.map(|deadline| (*conn, deadline)));
             }
         }
@@ -158,18 +160,22 @@ impl Dispatcher {
                 self.refuse(part, Refusal::CrossSlot);
                 continue;
             }
-            let shard = split::only_shard(&self.map, &part.request);
-            let may_go = last.get(&conn).is_none_or(|before| is_outdated && before.is_some() && *before == shard);
+            let to = split::only_shard(&self.map, &part.request);
+            let may_go = match last.get(&conn) {
+                None => true,
+                Some(before) => is_outdated && to.is_some() && to == *before,
+            };
             if !may_go && !planted(Mutant::NewRouteOvertakes) {
                 stopped.insert(conn);
-                self.held.entry(conn).or_insert(Held::behind()).parts.push(part);
+                self.held.entry(conn).or_insert(Held::due()).parts.push(part);
                 continue;
             }
             if is_outdated {
-                last.insert(conn, shard);
-                // Its connection does not know where it goes, so a later request for its keys could take a shorter way.
-                self.held.entry(conn).or_insert(Held::behind());
+                last.insert(conn, to);
+                // Its connection does not know where it goes, so a later request could go straight to a shard, and overtake it.
+                self.held.entry(conn).or_insert(Held::due());
             }
+            self.held.entry(conn).and_modify(|held| held.has_tried_routes = true);
             self.route(part);
         }
     }

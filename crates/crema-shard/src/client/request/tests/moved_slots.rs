@@ -80,3 +80,28 @@ fn writes_that_become_cross_shard_requests_leave_together_and_name_their_chain()
     let links = Vec::from_iter(parts.iter().map(|part| CrossShard::of_request(&part.ops).unwrap().link));
     assert_eq!(links, [Link::Dependent(CHAIN), Link::Dependent(CHAIN), Link::None]);
 }
+
+#[test]
+fn replies_to_later_requests_do_not_keep_a_refused_one_waiting() {
+    let mut rig = Rig::new(&THREE);
+    let mut refused = rig.send("set a 1").remove(0);
+    rig.answer(&refused, WRONG_SHARD);
+    for now in (10..DEADLINE.0).step_by(10) {
+        assert!(rig.send("set b 1").is_empty());
+        let other;
+        [refused, other] = rig.tick(MonoTime(now)).try_into().unwrap();
+        rig.answer(&refused, WRONG_SHARD);
+        rig.answer(&other, OK);
+    }
+    assert!(rig.tick(DEADLINE).is_empty() && !rig.replies[0].is_open());
+}
+
+#[test]
+fn a_request_that_is_refused_again_waits_for_a_tick_also_before_a_blocking_one() {
+    let mut rig = Rig::new(&THREE);
+    let mut refused = [rig.send("set a 1"), rig.send("blpop b 0")].concat().remove(0);
+    for now in 1..4 {
+        assert!(rig.answer(&refused, WRONG_SHARD).is_empty());
+        refused = rig.tick(MonoTime(now)).remove(0);
+    }
+}
