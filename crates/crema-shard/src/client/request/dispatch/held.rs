@@ -93,8 +93,8 @@ impl Dispatcher {
         self.end_drain(part.request.conn);
         let held = &mut self.held.entry(part.request.conn).or_default().parts;
         let spans = CrossShard::uses_cross_shard_session(&part.request.ops);
-        // Any coordinator takes a whole run that spans shards, and `keep_together` can make a run span them. Before this
-        // version, such a run had no messages. Each command of any other run needs its own route.
+        // Any coordinator takes a whole run that spans shards, and `keep_together` can make a run span them. Before
+        // `FULL_RUN_VERSION`, such a run cannot have messages. Each command of any other run needs its own route.
         let can_span = |run: &Run<'_>| run.count > 1 && !run.has_scripts() && self.cluster_version >= FULL_RUN_VERSION;
         let stays_whole = |run: &Run<'_>| executed.is_empty() && (spans || can_span(run));
         let run = Run::within(&part.request.ops).filter(|run| matches!(part.role, Role::Request) && !stays_whole(run));
