@@ -286,14 +286,17 @@ impl Order {
             match result {
                 ClientResult::NotApplied(Refusal::AfterFailure) => self.note_drop(Order::shard_of(load, epoch)),
                 ClientResult::Mixed(_) if load.spans_shards() && !result.breaks_chain() => self.note_drop(None),
-                _ => self.fail(Order::shard_of(load, epoch)),
+                _ => {
+                    self.chain = self.chain.wrapping_add(1);
+                    self.fail(Order::shard_of(load, epoch));
+                }
             }
         }
     }
 
     /// A write has failed at this shard, or at any. Call [`Order::end_refusals_at`] before its reply leaves.
     pub(super) fn fail(&mut self, at: Option<(ShardId, Epoch)>) {
-        (self.refusals_end, self.chain) = (u64::MAX, self.chain.wrapping_add(1));
+        self.refusals_end = u64::MAX;
         self.note_drop(at);
     }
 

@@ -318,7 +318,7 @@ impl Sequencer {
         Some(self.requests.front()?.began.after(self.patience / DEADLINE_PARTS))
     }
 
-    /// A write has failed before it became a request.
+    /// A write has failed before it became a request. The chain stays, because later writes still depend on the open ones.
     pub fn fail(&mut self) {
         self.between_shards.fail(None);
     }

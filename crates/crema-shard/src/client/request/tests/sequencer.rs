@@ -78,6 +78,20 @@ fn after_a_failed_write_only_the_pushes_that_had_arrived_are_refused() {
 }
 
 #[test]
+fn only_the_failure_of_a_request_begins_a_new_chain() {
+    let mut c = Connection::with(&["set a 1"]);
+    let chain = c.sequencer.pipeline().chain;
+    c.sequencer.fail();
+    c.sequencer.limit_refusals(2, || 3);
+    // The first write can still fail, and must then stop this one.
+    c.push(3, "del a", PATIENCE);
+    let named = Vec::from_iter(c.sequencer.take_outgoing().iter().map(|request| Some(request.follows?.chain)));
+    assert_eq!(named, [chain, chain]);
+    c.close(1, NO_LEADER);
+    assert_ne!(c.sequencer.pipeline().chain, chain);
+}
+
+#[test]
 fn a_delayed_read_leaves_before_a_later_request_to_its_shard() {
     let mut c = Connection::with(&["set a 1", "get a", "set b 1", "get b", "set foo 1"]);
     assert_eq!(c.sent(), [1, 3, 2, 5]);
